@@ -2,7 +2,8 @@
 
 import copy
 import hashlib
-from typing import Final
+from enum import Enum, auto
+from typing import Final, NamedTuple
 
 from kvorum.install.interfaces import Machine
 from kvorum.install.steps import Link, Remove, Step, Write
@@ -10,19 +11,44 @@ from kvorum.install.steps import Link, Remove, Step, Write
 _STAMP: Final = "# kvorum updates this file unless you edit it. Checksum: "
 
 
+class Locking(Enum):
+    """Whether a running member stops under the cluster's restart lock."""
+
+    REQUIRED = auto()
+    IF_GRANTED = auto()
+    """The member may stop without the lock in a cluster that grants none, but only if the quorum does not need it."""
+    SKIPPED = auto()
+
+
+class SettingChange(NamedTuple):
+    role: str
+    name: str
+    old: str | None
+    new: str | None
+
+
 class Changes:
-    def __init__(self, machine: Machine, *, force: bool = False, features_unused: bool = False) -> None:
+    def __init__(
+        self,
+        machine: Machine,
+        *,
+        locking: Locking = Locking.REQUIRED,
+        without_mtls: bool = False,
+        features_unused: bool = False,
+    ) -> None:
         self.machine = machine
-        self.force = force
+        self.locking = locking
+        self.without_mtls = without_mtls
         self.features_unused = features_unused
         self.features_in_use: frozenset[str] | None = None
         """As the cluster of this machine's member reports them."""
         self.steps: list[Step] = []
         self.notes: list[str] = []
+        self.settings: list[SettingChange] = []
         self._earlier_steps: list[Step] = []
 
     def draft(self) -> "Changes":
-        """Returns a view that sees the steps so far and shares the notes, but collects its own steps."""
+        """Returns a view that sees the steps so far and shares the notes and settings, but collects its own steps."""
         draft = copy.copy(self)
         draft._earlier_steps = self._earlier_steps + self.steps
         draft.steps = []

@@ -22,9 +22,9 @@ from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session, create_client
 from kvorum.ctl.subcommands.cluster.survey import Survey, survey
 from kvorum.errors import Code
-from kvorum.install import credentials
+from kvorum.install import credentials, steps
 from kvorum.install.interfaces import Peers
-from kvorum.install.safety import Obstacle, stop_obstacle
+from kvorum.install.safety import Cause, Obstacle, advice, go_back_advice, stop_obstacle
 from kvorum.node import tls
 from kvorum.node.config import Config, PeerTls
 from kvorum.node.identity import read_identity
@@ -43,6 +43,8 @@ SETTLE_S: Final = 20.0
 """The time for which an obstacle may be the effect of another member's restart."""
 HEALTH_WAIT_S: Final = 600.0
 POLL_S: Final = 0.5
+SYNC_S: Final = 1.0
+"""The lock's client follows the member list, because the members before this one may move to other ports."""
 
 
 @contextmanager
@@ -121,42 +123,70 @@ def _summarize(responses: Sequence[object], errors: Sequence[str], in_use: froze
 class RestartLock:
     """Lets one member stop at a time. Without it, two members could pass `--can-stop` together, and both stop."""
 
-    def __init__(self, config: Config, stack: ExitStack, report: Callable[[str], None]) -> None:
+    def __init__(self, step: steps.Lock, stack: ExitStack, report: Callable[[str], None]) -> None:
         """Closing `stack` releases the lock."""
-        self._config, self._stack, self._report = config, stack, report
-        directory = stack.enter_context(_temporary_credentials(config))
-        flags = credentials.connection_flags(directory, config)
-        environ = {f"KVORUMCTL_{name.upper()}": value for name, value in flags.items()}
-        self._hint = "To go ahead without the lock, add --force, on one member at a time."
-        if not directory:
-            environ = {**os.environ, "KVORUMCTL_ENDPOINTS": flags["endpoints"]}
-            self._hint += " If the cluster needs credentials, set kvorumctl's variables, such as KVORUMCTL_CERT."
-        self._session = Session(parse_command_line(ROOT, ["cluster", "status"]), environ=environ)
+        self._step = step
+        self._stack = stack
+        self._report = report
         self._lock: Lock | None = None
+        self._voter_urls: list[str] = []
+        """As of the last check."""
+        self._use(step.config)
+
+    def _use(self, config: Config) -> None:
+        """Makes later calls with the credentials and endpoints of these settings, and with the known members' URLs."""
+        directory = self._stack.enter_context(_temporary_credentials(config))
+        flags = credentials.connection_flags(directory, config)
+        flags["endpoints"] = ",".join(dict.fromkeys([*flags["endpoints"].split(","), *self._voter_urls]))
+        if directory:
+            environ = {f"KVORUMCTL_{name.upper()}": value for name, value in flags.items()}
+        else:
+            environ = {**os.environ, "KVORUMCTL_ENDPOINTS": flags["endpoints"]}
+        self._config = config
+        self._session = Session(parse_command_line(ROOT, ["cluster", "status"]), environ=environ)
 
     def _survey(self) -> tuple[Survey, str]:
-        """Also returns this member's ID, which a repair changes."""
+        """Returns the cluster's state, and this member's ID, which a repair changes."""
         identity = read_identity(self._config.data_dir)
         return asyncio.run(survey(self._session)), f"{identity.member_id:x}" if identity else ""
 
-    def _failure(self, reason: str) -> CommandFailed:
-        return CommandFailed(f"cannot be sure that this member may stop: {reason}", hint=self._hint)
+    def _failure(self, reason: str, hint: str = "See `kvorumctl cluster status`, and try again.") -> CommandFailed:
+        return CommandFailed(f"cannot be sure that this member may stop: {reason}", hint=hint)
 
-    def check(self, *, needs_quorum: bool = True) -> Survey:
+    def _lasting_obstacle(self, *, needs_quorum: bool) -> Obstacle | None:
         deadline = time.monotonic() + SETTLE_S
         while True:
             found, member_id = self._survey()
-            obstacle: Obstacle | None = stop_obstacle(found.members, found.membership_error, member_id, time.time())
-            if obstacle is None or (obstacle.is_temporary and not needs_quorum and not found.membership_error):
-                return found
-            if not obstacle.is_temporary or time.monotonic() > deadline:
-                raise self._failure(obstacle.reason)
+            voters = [member for member in found.members if member.id and not member.is_learner]
+            self._voter_urls = [member.endpoint for member in voters if member.endpoint]
+            error = found.membership_error
+            obstacle = stop_obstacle(found.members, error, member_id, time.time(), needs_quorum=needs_quorum)
+            if obstacle is None or not obstacle.is_temporary or time.monotonic() > deadline:
+                return obstacle
             time.sleep(POLL_S)
 
+    def check(self) -> None:
+        """Raises CommandFailed unless the member may stop."""
+        self._raise_for(self._lasting_obstacle(needs_quorum=True))
+
+    def _raise_for(self, obstacle: Obstacle | None) -> None:
+        if obstacle is None:
+            return
+        if not (obstacle.cause is Cause.NO_LOCK and self._step.is_optional):
+            raise self._failure(obstacle.reason, advice(obstacle.cause, self._step.good_release))
+        self._report(f"warning: --force goes ahead without the lock: {obstacle.reason}")
+
     def acquire(self) -> None:
-        members = self.check(needs_quorum=False).members  # The lock's holder may be restarting.
-        endpoints = [member.endpoint for member in members if member.id and member.endpoint and not member.is_learner]
-        kwargs = {**self._session.cluster_client_kwargs, "endpoints": endpoints}
+        """Waits for the lock, and then checks that the member may stop. Raises CommandFailed."""
+        obstacle = self._lasting_obstacle(needs_quorum=False)  # The lock's holder may be restarting.
+        if obstacle is None:
+            self._wait_for_lock()
+        elif obstacle.cause is not Cause.NO_LOCK:
+            self._raise_for(obstacle)
+        self.check()
+
+    def _wait_for_lock(self) -> None:
+        kwargs = {**self._session.cluster_client_kwargs, "endpoints": self._voter_urls, "auto_sync": SYNC_S}
         client = self._stack.enter_context(create_client(Client, kwargs))
         lock = client.lock(LOCK_NAME, ttl=LOCK_TTL_S, label=self._config.name)
         for attempts_left in reversed(range(3)):
@@ -171,7 +201,6 @@ class RestartLock:
                     raise self._failure(f"cannot take the lock {LOCK_NAME}: {error.message}") from None
         self._lock = lock
         self._stack.callback(self._release, lock)
-        self.check()
 
     def _release(self, lock: Lock) -> None:
         try:
@@ -180,10 +209,15 @@ class RestartLock:
             self._report(f"warning: the lock was lost or has to expire: {error.message}")
 
     def check_held(self) -> None:
-        if self._lock is None or not self._lock.locked:
+        is_held = self._lock.locked if self._lock else self._step.is_optional
+        if not is_held:
             raise self._failure("the lock has expired")
 
     def await_health(self) -> None:
+        """Keeps the next member waiting until this one is healthy, which may be at another address."""
+        if self._lock is None:
+            return
+        self._use(self._step.next_config or self._config)
         deadline = time.monotonic() + HEALTH_WAIT_S
         while time.monotonic() < deadline:
             found, member_id = self._survey()
@@ -191,4 +225,5 @@ class RestartLock:
             if any(member["id"] == member_id and member["healthy"] for member in members):
                 return
             time.sleep(POLL_S)
-        raise CommandFailed("the member runs, but has not become healthy", hint="See `kvorumctl cluster status`.")
+        hint = f"See `kvorumctl cluster status`. {go_back_advice(self._step.good_release)}".rstrip()
+        raise CommandFailed("the member runs, but has not become healthy", hint=hint)

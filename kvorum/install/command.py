@@ -2,19 +2,26 @@
 
 import fcntl
 import os
+import re
+import sys
 from collections.abc import Callable, Sequence
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Final
 
 from kvorum import __version__
 from kvorum.base.cli import main as cli
 from kvorum.base.cli.commands import Command, CommandFailed, Invocation
-from kvorum.base.cli.flags import BadFlag, HelpRequested, switch
+from kvorum.base.cli.flags import BadFlag, HelpRequested, ParsedFlags, switch, text
 from kvorum.base.cli.security_settings import is_security_setting
-from kvorum.install import plan, server_file
-from kvorum.install.changes import Changes
+from kvorum.base.sizes import parse_size
+from kvorum.base.telemetry.log import JOURNAL
+from kvorum.base.telemetry.streams import STREAM_NAMES
+from kvorum.install import output, plan, server_file
+from kvorum.install.changes import Changes, Locking
 from kvorum.install.execute import execute
 from kvorum.install.host import Host, this_release
+from kvorum.install.interfaces import Machine
 from kvorum.install.layout import MEMBER, SERVERS, Role
 from kvorum.node.datadir import DataDirError
 from kvorum.node.flags import command_line
@@ -24,11 +31,27 @@ from kvorum.tools.backup.stores.urls import directory_of
 
 MUTEX: Final = "/run/kvorum-install.lock"
 
-_FLAGS: Final = (
+_COMMON_FLAGS: Final = (
     switch("dry-run", "Validate everything and print the steps, but change nothing."),
-    switch("force", "Stop a member without the cluster's restart lock, or install a server without mTLS."),
-    switch("features-unused", "Go back to a release that lacks features whose use cannot be determined."),
+    text("write-out", "Output format: simple or json.", "simple", "w", ("simple", "json")),
+    switch("skip-lock", "Stop a member without the restart lock, and without checking the cluster's quorum."),
 )
+_FEATURES_UNUSED: Final = switch(
+    "features-unused", "Go back to a release that lacks features whose use cannot be determined."
+)
+_INSTALL_FLAGS: Final = (
+    *_COMMON_FLAGS,
+    _FEATURES_UNUSED,
+    switch("without-mtls", "Install a member or proxy that does not require client certificates."),
+    switch("force", "Like --without-mtls. It also restarts a member without the lock if the cluster grants none."),
+)
+_UPGRADE_FLAGS: Final = (
+    *_COMMON_FLAGS,
+    _FEATURES_UNUSED,
+    switch("force", "Restart a member without the lock if the cluster grants none, but check the quorum."),
+)
+_UNINSTALL_FLAGS: Final = (*_COMMON_FLAGS, switch("force", "The same as --skip-lock."))
+_REMOTE_PATH: Final = re.compile(r"[^/]+:.*")
 _ROLES: Final = {
     "member": ("kvorum", "--address 10.0.0.10 --join 10.0.0.10,10.0.0.11,10.0.0.12 --cluster-secret cluster.pem"),
     "proxy": ("kvorum grpc-proxy start", "--address 10.0.0.20 --join 10.0.0.10,10.0.0.11 --credentials proxy0/"),
@@ -40,7 +63,7 @@ _ROLES: Final = {
 INSTALL: Final = Command(
     "install",
     "Run a server under systemd with the defaults for production, or change its flags.",
-    flags=_FLAGS,
+    flags=_INSTALL_FLAGS,
     long_help="Given flags change, and omitted ones stay. An empty value removes a setting.",
     is_strict=True,
     commands=tuple(
@@ -58,7 +81,7 @@ UPGRADE: Final = Command(
     "upgrade",
     "Switch this machine's units to the release that runs this command.",
     f"{__name__}:upgrade",
-    flags=_FLAGS,
+    flags=_UPGRADE_FLAGS,
     long_help="Members take turns under a lock, so upgrade them all at once. Upgrade proxies one after another.",
 )
 UNINSTALL: Final = Command(
@@ -66,7 +89,7 @@ UNINSTALL: Final = Command(
     "Stop a member, proxy, gateway or backup, and remove its unit. Data, settings and keys stay.",
     f"{__name__}:uninstall",
     "ROLE",
-    _FLAGS[:2],
+    _UNINSTALL_FLAGS,
 )
 ROOT: Final = Command("kvorum", "Run kvorum under systemd.", commands=(INSTALL, UPGRADE, UNINSTALL))
 
@@ -100,9 +123,24 @@ def read_flags(role: Role, words: Sequence[str]) -> dict[str, str]:
     names = MEMBER_FLAGS.keys() if role == MEMBER else [flag.name for flag in server_file.FLAGS[role]]
     removals = {f"--{name}=": name for name in names if f"--{name}=" in words}  # A number's parser would reject these.
     words = [word for word in words if word not in removals]
+    words = _with_sizes_in_bytes(words)
     given = _read_member_flags(words) if role == MEMBER else server_file.parse_words(role, words).texts
     given |= dict.fromkeys(removals.values(), "")
     return {name: _stored_value(role, name, value) for name, value in given.items()}
+
+
+def _with_sizes_in_bytes(words: Sequence[str]) -> list[str]:
+    """Converts a size with a unit for the flags that, like etcd's, take only a number."""
+    converted = list(words)
+    for index, word in enumerate(words):
+        flag, equals, value = word.rpartition("=")
+        name = flag if equals else words[index - 1] if index else ""
+        if re.fullmatch(r"--?[\w-]+-bytes", name) and re.fullmatch(r"[\d.]+ ?([kmgt]i?b|[kmgt]i|b)", value.lower()):
+            try:
+                converted[index] = f"{flag}{equals}{parse_size(value)}"
+            except ValueError as error:
+                raise BadFlag(f"{name} {error}") from None
+    return converted
 
 
 def _stored_value(role: Role, name: str, value: str) -> str:
@@ -115,7 +153,9 @@ def _stored_value(role: Role, name: str, value: str) -> str:
         if is_protected and name != "audit-log-path":  # An unset shell variable must not remove a protection.
             raise BadFlag(f"--{name} is empty; to remove this setting, edit {role.settings_file}")
         return value
-    if is_path or (name == "audit-log-path" and value != "-"):
+    if name in ("data-dir", "wal-dir") and _REMOTE_PATH.fullmatch(value):
+        raise BadFlag(f"--{name} must be a directory on this machine")
+    if is_path or (name == "audit-log-path" and value not in (JOURNAL, *STREAM_NAMES)):
         return os.path.normpath(Path(value).absolute())
     if name == "to":
         return _stored_store(value)
@@ -127,6 +167,8 @@ def _stored_store(url: str) -> str:
         directory = directory_of(url)
     except BackupError as error:
         raise BadFlag(f"--to: {error}") from None
+    if directory and not url.lower().startswith("file:") and _REMOTE_PATH.fullmatch(url):
+        raise BadFlag("--to names another machine: mount its directory, or use s3://BUCKET/PREFIX")
     return os.path.normpath(directory) if directory else url
 
 
@@ -146,6 +188,8 @@ def _read_member_flags(words: Sequence[str]) -> dict[str, str]:
 
 
 def _run(call: Invocation, outcome: str, make_plan: Callable[[Changes, Host], None]) -> None:
+    if call.flags["write-out"] not in ("simple", "json"):
+        raise BadFlag("-w, --write-out must be simple or json")
     if os.geteuid():
         raise CommandFailed(f"`{call.name}` needs root")
     if not Path("/run/systemd/system").is_dir():
@@ -157,23 +201,40 @@ def _run(call: Invocation, outcome: str, make_plan: Callable[[Changes, Host], No
         fcntl.flock(os.open(MUTEX, os.O_RDONLY | os.O_CREAT, 0o600), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         raise CommandFailed("another install, upgrade or uninstall is running on this machine") from None
-    host, dry_run = Host(), call.flags["dry-run"]
-    unused = "features-unused" in call.flags.definitions and call.flags["features-unused"]
-    changes = Changes(host, force=call.flags["force"], features_unused=unused)
-    try:
-        make_plan(changes, host)
-        print("Would do:" if dry_run else "Steps:", flush=True)
-        execute(changes.steps, dry_run=dry_run)
-    except (BackupError, DataDirError) as error:
-        raise CommandFailed(str(error)) from None
-    notes = list(dict.fromkeys(changes.notes))
-    if not any(map(str, changes.steps)):
-        notes.insert(0, "Nothing had to change.")
-    elif dry_run:
-        notes[-1] = "Nothing was changed. Next: run this command without --dry-run."
+    host = Host()
+    dry_run = call.flags["dry-run"]
+    is_json = call.flags["write-out"] == "json"
+    changes = changes_for(call, host)
+    with redirect_stdout(sys.stderr if is_json else sys.stdout):
+        try:
+            make_plan(changes, host)
+            print(output.introduction(changes, dry_run=dry_run), flush=True)
+            execute(changes.steps, dry_run=dry_run)
+        except (BackupError, DataDirError) as error:
+            raise CommandFailed(str(error)) from None
+    if is_json:
+        print(output.as_json(changes, dry_run=dry_run))
     else:
-        notes.insert(0, outcome)
-    print("\n".join(notes))
+        print(output.conclusion(changes, outcome, dry_run=dry_run))
+
+
+def changes_for(call: Invocation, machine: Machine) -> Changes:
+    """Returns an empty plan with the command's overrides."""
+    force = call.flags["force"]
+    if call.flags["skip-lock"] or (force and call.command is UNINSTALL):
+        locking = Locking.SKIPPED
+    else:
+        locking = Locking.IF_GRANTED if force else Locking.REQUIRED
+    return Changes(
+        machine,
+        locking=locking,
+        without_mtls=force or _is_set(call.flags, "without-mtls"),
+        features_unused=_is_set(call.flags, "features-unused"),
+    )
+
+
+def _is_set(flags: ParsedFlags, name: str) -> bool:
+    return name in flags.definitions and bool(flags[name])
 
 
 def main() -> None:

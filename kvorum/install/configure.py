@@ -3,13 +3,26 @@
 `configure_member` and `configure_server` then validate the result, and plan the files that it needs.
 """
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
-from kvorum.install import defaults
-from kvorum.install.interfaces import Peers, Values
+from kvorum.install import defaults, history
+from kvorum.install.interfaces import Peers, Release, Values
 from kvorum.install.layout import Role
+from kvorum.install.record import Record
 from kvorum.install.units import Unit
 from kvorum.node.config import Config
+
+
+class Request(NamedTuple):
+    """The operator's request for one role. An upgrade has only the role and the release."""
+
+    role: Role
+    release: Release
+    given: Mapping[str, str] = {}
+    environ: Mapping[str, str] = {}
+    enables: bool = False
+    """Whether the command names this role, and so enables and starts its unit."""
 
 
 class Settings(NamedTuple):
@@ -34,6 +47,17 @@ class Configured(NamedTuple):
     awaits_init: bool = False
     files: tuple[str, ...] = ()
     """The files that it reads only at its start, apart from the settings."""
+    settings: Mapping[str, str] = {}
+    """For the record, and so without secrets."""
+    next_member: Config | None = None
+    """The settings with which a member starts next."""
+
+
+def accepted_settings(request: Request, record: Record, settings: Settings) -> Values | None:
+    """Returns the settings in which a mistake is not new, or None if that holds for any."""
+    if not request.enables:
+        return None
+    return {} if settings.is_first else history.last_settings(record, settings.old)
 
 
 def merge(old: Values, given: Values) -> dict[str, str]:
@@ -54,4 +78,6 @@ def with_defaults(
     if is_first:
         return merge({**after, **old}, given)
     derived = {name: after.get(name, "") for name in before | after if old.get(name) == before.get(name)}
+    if defaults.has_outdated_memory_limit(role, unit, old, memory_bytes):
+        derived["memory-limit"] = ""
     return merge(old, {**derived, **given})

@@ -6,44 +6,50 @@ from typing import Final
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.telemetry.log import Level
-from kvorum.install import credentials, defaults, files, member_file, new_cluster
+from kvorum.install import credentials, defaults, env_file, files, history, member_file, mistakes, new_cluster, sandbox
 from kvorum.install.changes import Changes
-from kvorum.install.configure import Configured, Settings, merge, with_defaults
+from kvorum.install.configure import Configured, Request, Settings, accepted_settings, merge, with_defaults
 from kvorum.install.interfaces import Machine, Peers, Release, Values
-from kvorum.install.layout import MEMBER
+from kvorum.install.layout import BACKUP, MEMBER, SNAPSHOT
 from kvorum.install.member_file import has_data
+from kvorum.install.record import Record
 from kvorum.install.units import Unit, write_unit
 from kvorum.node.config import Config
 from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.node.flags.table import SECRETS
 
-END_RECOVERY: Final = "kvorum install member --force-new-cluster=false --force"
+END_RECOVERY: Final = "kvorum install member --force-new-cluster=false --skip-lock"
 
 
-def configure(changes: Changes, release: Release, unit: Unit, given: Values, *, is_known: bool) -> Configured:
-    """Plans the member's files. Unless it `is_known`, the installer has never started it."""
+def configure(changes: Changes, request: Request, unit: Unit, record: Record) -> Configured:
+    """Plans the member's files. Raises CommandFailed if the new settings are invalid or unsafe."""
     machine = changes.machine
-    data = _settings_file(changes, release)
+    given = request.given
+    data = _settings_file(changes, request.release)
     old = member_file.read(data)
     before = _config_before(data, given)
-    was_installed = bool(old) and (is_known or machine.unit(MEMBER.unit).is_in_use)
-    is_first = not (was_installed or has_data(machine, before))
+    is_first = not (_was_installed(machine, record, old) or has_data(machine, before))
     values = with_defaults(MEMBER, unit, old, given, machine.memory_bytes, is_first=is_first)
     if is_first:
-        defaults.check_first_flags(MEMBER, values, force=changes.force)
+        defaults.check_first_flags(MEMBER, values, without_mtls=changes.without_mtls)
 
     config, log_records = member_file.parse(member_file.edit(data, values))
+    accepted = accepted_settings(request, record, Settings(old, given, values, is_first))
+    mistakes.report(changes, mistakes.in_member(values, accepted, given), accepted, values)
     running = config if is_first else before
-    machine.check_member(config)
+    findings = machine.check_member(config, values)
+    mistakes.report(changes, findings.mistakes, accepted, values)
     peers = machine.peers(running if has_data(machine, running) else config)
     _check_recovery(running, config, given, peers)
     _check_data_is_kept(machine, running, config, given)
 
     values |= files.place_inputs(changes, MEMBER, unit, values, old, given)
+    sandbox.provide(changes, MEMBER, unit, values, findings)
     directories = files.place_outputs(changes, MEMBER, unit, values, values if is_first else given)
     settings = Settings(old, given, values, is_first)
     values, keeps_marker = new_cluster.apply_defaults(changes, settings, running, config, peers, unit.user)
-    _write_settings(changes, unit, data, values)
+    next_config = _write_settings(changes, unit, data, values)
+    history.report(changes, MEMBER, record, old, values)
     if not keeps_marker:
         changes.remove(new_cluster.marker_path(config))
     write_unit(changes, MEMBER, unit, directories)
@@ -53,11 +59,14 @@ def configure(changes: Changes, release: Release, unit: Unit, given: Values, *, 
     is_in_cluster = has_data(machine, running) or machine.unit(MEMBER.unit).is_ready
     return Configured(
         startup_inputs=sorted(values.items()),
-        member=running if is_in_cluster else None,
+        # A recovery begins only without a leader, so there is no quorum to protect.
+        member=running if is_in_cluster and not config.force_new_cluster else None,
         peers=peers,
         unknown_keys=_unknown_keys(warnings),
         awaits_init=config.join is not None and not (is_in_cluster or peers.has_data),
         files=(new_cluster.marker_path(config),),
+        settings=history.for_record(values),
+        next_member=next_config,
     )
 
 
@@ -68,6 +77,10 @@ def _settings_file(changes: Changes, release: Release) -> bytes:
     is_example = data == release.templates["member.yaml"].encode()
     is_used = machine.unit(MEMBER.unit).is_in_use or machine.info(f"{MEMBER.state_dir}/member/identity")
     return b"" if is_example and not is_used else data
+
+
+def _was_installed(machine: Machine, record: Record, old: Values) -> bool:
+    return bool(old) and (bool(record.version) or machine.unit(MEMBER.unit).is_in_use)
 
 
 def _config_before(data: bytes, given: Values) -> Config:
@@ -105,11 +118,23 @@ def _check_data_is_kept(machine: Machine, running: Config, config: Config, given
         )
 
 
-def _write_settings(changes: Changes, unit: Unit, old_data: bytes, values: Values) -> None:
+def _write_settings(changes: Changes, unit: Unit, old_data: bytes, values: Values) -> Config:
     data = member_file.edit(old_data, values)
-    credentials.provide(changes, member_file.parse(data).config, unit.user)
+    config = member_file.parse(data).config
+    _warn_of_old_backup_endpoints(changes, config)
+    credentials.provide(changes, config, unit.user)
     has_password = bool(SECRETS & values.keys())
     changes.write(MEMBER.settings_file, data, unit.user if has_password else "")
+    return config
+
+
+def _warn_of_old_backup_endpoints(changes: Changes, config: Config) -> None:
+    """The backup beside a member has a copy of its endpoints, which only `install backup` changes."""
+    endpoints = env_file.read(changes.text(BACKUP.settings_file)).get("KVORUMCTL_ENDPOINTS", "")
+    installed = env_file.read(changes.text(SNAPSHOT.settings_file)).get("ETCDCTL_ENDPOINTS")
+    current = ",".join(credentials.client_urls(config))
+    if endpoints == installed != current:
+        changes.notes.append(f"The backup has the old endpoints. Run `kvorum install backup --endpoints={current}`.")
 
 
 def _warning_text(record: DeferredLog) -> str:

@@ -1,45 +1,54 @@
 """Validates the new settings of a proxy, gateway or backup, and plans the files that they need."""
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.install import credentials, defaults, env_file, files, member_file, server_file
+from kvorum.install import credentials, defaults, env_file, files, history, member_file, mistakes, sandbox, server_file
 from kvorum.install.changes import Changes
-from kvorum.install.configure import Configured, Settings, merge, with_defaults
+from kvorum.install.configure import Configured, Request, Settings, accepted_settings, merge, with_defaults
 from kvorum.install.interfaces import Values
 from kvorum.install.layout import BACKUP, MEMBER, PROXY, Role
+from kvorum.install.record import Record
 from kvorum.install.units import Unit, write_unit
 from kvorum.node.config import Config
 from kvorum.proxy.server.command import PASSWORD_VARIABLE
 from kvorum.tools.backup.stores.urls import AZURE_SCHEMES, directory_of
 
 
-def configure(
-    changes: Changes, role: Role, unit: Unit, given: Values, environ: Values, *, is_known: bool
-) -> Configured:
-    """Plans the server's files. Unless it `is_known`, the installer has never started it."""
+def configure(changes: Changes, request: Request, unit: Unit, record: Record) -> Configured:
+    """Plans the server's files. Raises CommandFailed if the new settings are invalid or unsafe."""
     machine = changes.machine
+    role = request.role
+    given = request.given
+    environ = request.environ
     text = changes.text(role.settings_file)
     old = server_file.read(role, text)
     local_member = _local_member(changes) if role == BACKUP else None
     is_first = "FLAGS" not in env_file.read(text)
     base = {}
-    if role == PROXY and (is_first or not is_known):
+    if role == PROXY and (is_first or not record.version):
         base["drain-period"] = "auto"
     if is_first:
         base |= _first_connection(role, {**old, **given}, environ, local_member)
     values = with_defaults(role, unit, base | old, given, machine.memory_bytes, is_first=is_first)
-    _check_settings(changes, role, Settings(old, given, values, is_first))
+    settings = Settings(old, given, values, is_first)
+    _check_settings(changes, role, settings)
+    accepted = accepted_settings(request, record, settings)
+    mistakes.report(changes, mistakes.in_server(values), accepted, values)
 
     passed = _passed_variables(values if is_first else given, environ)
     existing = _provide_certificate(changes, role, unit, values, local_member) if local_member else values
-    machine.check_server(role, existing, merge(unit.variables(changes), passed), has_new_store="to" in given)
+    findings = machine.check_server(role, existing, merge(unit.variables(changes), passed), has_new_store="to" in given)
+    mistakes.report(changes, findings.mistakes, accepted, values)
     values |= files.place_inputs(changes, role, unit, existing, old, given)
+    sandbox.provide(changes, role, unit, values, findings)
     directories = files.place_outputs(changes, role, unit, values, given)
     changes.write(role.settings_file, env_file.edit(server_file.edit(role, text, values), passed), "root")
     write_unit(changes, role, unit, directories)
+    values_and_variables = values | server_file.other_variables(role, changes.text(role.settings_file))
+    history.report(changes, role, record, old | server_file.other_variables(role, text), values_and_variables)
 
     paths = tuple(values[name] for name in role.inputs_read_once if values.get(name))
     inputs = sorted(unit.variables(changes).items()), [changes.read(path) for path in paths]
-    return Configured(inputs, _health_url(role, values), files=paths)
+    return Configured(inputs, _health_url(role, values), files=paths, settings=history.for_record(values_and_variables))
 
 
 def _local_member(changes: Changes) -> Config | None:
@@ -70,7 +79,7 @@ def _check_settings(changes: Changes, role: Role, settings: Settings) -> None:
     if role == BACKUP and "to" not in values:
         raise CommandFailed(f"a backup needs --to, such as {role.state_dir}/main or s3://BUCKET/PREFIX")
     if is_first:
-        defaults.check_first_flags(role, values, force=changes.force)
+        defaults.check_first_flags(role, values, without_mtls=changes.without_mtls)
 
 
 def _provide_certificate(changes: Changes, role: Role, unit: Unit, values: Values, member: Config) -> Values:

@@ -6,6 +6,7 @@ from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.cli.flags import BOOL, parse_int64, parse_value
 from kvorum.base.net.urls import ip_text, parse_host_port
 from kvorum.base.runtime.memory import member_plan, proxy_plan
+from kvorum.base.sizes import parse_size
 from kvorum.base.telemetry.log import JOURNAL
 from kvorum.base.telemetry.streams import STREAM_NAMES
 from kvorum.install.interfaces import Values
@@ -38,9 +39,24 @@ def for_role(role: Role, unit: Unit, given: Values, memory_bytes: int) -> dict[s
         defaults["data-dir"] = role.state_dir
     defaults["audit-log-path"] = f"{role.log_dir}/audit.log"
     defaults |= _log_rotation(given)
-    if not unit.values("Memory(?:Max|High|Limit)"):  # The server detects that limit, unless it has the flag.
+    if not unit.memory_limit_bytes(memory_bytes):  # The server detects that limit, unless it has the flag.
         defaults["memory-limit"] = _memory_limit(role, given, memory_bytes)
     return defaults
+
+
+def monitoring_flags(role: Role) -> list[str]:
+    """Returns the names of the defaults whose absence has no other symptom."""
+    flags = [METRICS[role].flag]
+    if role in (MEMBER, PROXY):
+        flags.append("audit-log-path")
+    return flags
+
+
+def has_outdated_memory_limit(role: Role, unit: Unit, values: Values, memory_bytes: int) -> bool:
+    """Whether the settings have the default limit, although the unit has got a lower one since."""
+    if "memory-limit" not in values or values["memory-limit"] != _memory_limit(role, values, memory_bytes):
+        return False
+    return 0 < unit.memory_limit_bytes(memory_bytes) < parse_size(values["memory-limit"])
 
 
 def metrics(role: Role, given: Values) -> dict[str, str]:
@@ -72,15 +88,16 @@ def _memory_limit(role: Role, given: Values, memory_bytes: int) -> str:
     return f"{max(memory_bytes // 2, plan.min_bytes) >> 20}MiB"
 
 
-def check_first_flags(role: Role, values: Values, *, force: bool) -> None:
+def check_first_flags(role: Role, values: Values, *, without_mtls: bool) -> None:
     """The servers' own defaults are for a test on one machine."""
     if role in (PROXY, GATEWAY) and not values.keys() & {"join", "endpoints", "discovery-srv"}:
         raise CommandFailed(f"a {role.name} needs {'--join' if role == PROXY else '--endpoints'}")
     if role == BACKUP and not values.keys() & {"endpoints", "discovery-srv"}:
         raise CommandFailed("without a member's cluster secret, a backup needs --endpoints, --cacert, --cert and --key")
-    if role in (MEMBER, PROXY) and not (force or values.keys() & {"cluster-secret", "credentials", "trusted-ca-file"}):
+    has_mtls = values.keys() & {"cluster-secret", "credentials", "trusted-ca-file"}
+    if role in (MEMBER, PROXY) and not (has_mtls or without_mtls):
         flag, command = ("cluster-secret", "create") if role == MEMBER else ("credentials", "issue --proxy")
         raise CommandFailed(
             f"a {role.name} needs --{flag}, from `kvorumctl secret {command}`, or your own certificates",
-            hint="To install it without mTLS, add --force.",
+            hint="To let any client connect, add --without-mtls.",
         )

@@ -17,7 +17,8 @@ from kvorum.install import steps
 from kvorum.install.cluster import HEALTH_WAIT_S, RestartLock
 from kvorum.install.file_list import copy_listed
 from kvorum.install.host import account, run, unit_properties
-from kvorum.install.layout import ETC, PREVIOUS, RELEASES, UNITS, is_within
+from kvorum.install.layout import ETC, RELEASES, UNITS, is_within
+from kvorum.install.safety import go_back_advice
 
 POLL_S: Final = 0.2
 SHORT_WAIT_S: Final = 15.0
@@ -42,7 +43,7 @@ def _rehearse(plan: Iterable[steps.Step]) -> None:
         _announce(step)
         if isinstance(step, steps.Lock):
             with ExitStack() as stack:
-                RestartLock(step.config, stack, report).check()
+                RestartLock(step, stack, report).check()
 
 
 def _run(plan: Iterable[steps.Step]) -> None:
@@ -53,14 +54,15 @@ def _run(plan: Iterable[steps.Step]) -> None:
                 lock.await_health()
             _announce(step)
             match step:
-                case steps.Lock(config):
-                    lock = RestartLock(config, stack, report)
+                case steps.Lock():
+                    lock = RestartLock(step, stack, report)
                     lock.acquire()
                 case steps.Unlock():
                     stack.close()
                     lock = None
                 case steps.AwaitReady():
-                    _await_ready(step, HEALTH_WAIT_S if lock else SERVE_WAIT_S if step.must_serve else SHORT_WAIT_S)
+                    serve_wait_s = HEALTH_WAIT_S if lock else SERVE_WAIT_S
+                    _await_ready(step, serve_wait_s if step.must_serve else SHORT_WAIT_S)
                 case steps.Restart() | steps.Systemctl() if lock:
                     lock.check_held()
                     apply(step)
@@ -167,14 +169,14 @@ def _await_ready(step: steps.AwaitReady, timeout_s: float) -> None:
         unit = unit_properties(step.unit)
         has_exited = unit["ActiveState"] in ("inactive", "failed") or "auto-restart" in unit["SubState"]
         if has_exited or unit["InvocationID"] != invocation:
-            raise _failure(step.unit, "has exited", invocation)
+            raise _failure(step, "has exited", invocation)
         problem = unit["StatusText"] or "it is starting, or waits for a quorum"
         if unit["ActiveState"] == "active" and not (problem := _health_problem(step.health_url)):
             return report(f"{step.unit} is ready")
         if not step.must_serve and (unit["StatusText"] or time.monotonic() > deadline):
             return report(f"{step.unit} runs, but does not serve yet: {problem.removeprefix('waiting: ')}")
         if time.monotonic() > deadline:
-            raise _failure(step.unit, f"runs, but does not serve yet: {problem}", invocation)
+            raise _failure(step, f"runs, but does not serve yet: {problem}", invocation)
         if unit["StatusText"] not in ("", reported):
             report(reported := unit["StatusText"])
         time.sleep(POLL_S)
@@ -193,10 +195,8 @@ def _health_problem(url: str) -> str:
     return "" if response.status == 200 else f"{url}: {body.decode(errors='replace').strip()}"
 
 
-def _failure(unit: str, problem: str, invocation: str) -> CommandFailed:
+def _failure(step: steps.AwaitReady, problem: str, invocation: str) -> CommandFailed:
     options = "--quiet", "--lines=5", "--priority=warning", "--output=cat"
     log = run("journalctl", *options, f"_SYSTEMD_INVOCATION_ID={invocation}") if invocation else ""
-    hint = f"{log}Nothing was rolled back. See `journalctl --unit {unit}`, and run this command again."
-    if Path(PREVIOUS).exists():
-        hint += f" If a new release is at fault, go back with `{PREVIOUS}/bin/kvorum upgrade`."
-    return CommandFailed(f"{unit} {problem}", hint=hint)
+    hint = f"{log}Nothing was rolled back. See `journalctl --unit {step.unit}`, and run this command again."
+    return CommandFailed(f"{step.unit} {problem}", hint=f"{hint} {go_back_advice(step.good_release)}".rstrip())

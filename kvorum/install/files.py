@@ -23,6 +23,16 @@ from kvorum.tools.backup.stores.urls import directory_of
 _SECRETS: Final = {"cluster-secret": SECRET, "encryption-key-file": BACKUP_KEYS, "credentials": ""}
 """These are copied even if the server could read them in place, where other users might do that too."""
 _OUTDATED: Final = "predates its rotation"
+_GROUP_ADVICE: Final = "To share it with another program, add its group to SupplementaryGroups= in a drop-in."
+_LOG_FLAGS: Final = ("log-outputs", "audit-log-path")
+_SYSTEM_DIRECTORIES: Final = re.compile(
+    r"/(etc|etc/kvorum|media|mnt|opt|run|srv|usr|usr/local|var|var/(backups|cache|lib|local|log|opt|run|spool))?"
+)
+"""Other programs use these, even if they are empty now."""
+_OWN_ENTRY: Final = re.compile(
+    r"member|fixtures|discarded-.*|.*\.wal|\.incomplete|manifests|indexes|bases|changes|signposts|reserve"
+)
+"""Matches the contents of a data directory, a WAL's directory and a backup."""
 
 
 class _Input(NamedTuple):
@@ -54,7 +64,6 @@ def place_inputs(
         other_path = _place_secret(changes, unit, file, old) or _give_access(changes, role, unit, file)
         if other_path:
             placed[name] = other_path
-    _give_access_to_token_keys(changes, role, unit, values.get("auth-token", ""))
     if placed and changes.machine.info(ETC) and not changes.machine.can_access(unit.user, ETC, "x"):
         raise CommandFailed(f"the user {unit.user} cannot enter {ETC}: run `chmod o+x {ETC}`")
     return placed
@@ -94,7 +103,7 @@ def _give_access(changes: Changes, role: Role, unit: Unit, file: _Input) -> str:
         return ""
     # A copy would silently cut off the tool that renews the file.
     again = shlex.join(["kvorum", "install", role.name, f"--{file.flag}={path}"])
-    hint = f"Give it access, as with `{_chown_command(changes, user, path)}`, or copy the file with `{again}`."
+    hint = f"Copy the file with `{again}`. {_GROUP_ADVICE}"
     raise CommandFailed(f"{role.unit} runs as {user}, who cannot read {path}", hint=hint)
 
 
@@ -103,14 +112,18 @@ def _is_public_secret(changes: Changes, file: _Input) -> bool:
     return bool(_SECRETS.get(file.flag) and info and info.mode & stat.S_IROTH)
 
 
-def _give_access_to_token_keys(changes: Changes, role: Role, unit: Unit, auth_token: str) -> None:
+def give_access_in_place(changes: Changes, role: Role, unit: Unit, path: str, named_by: str) -> None:
+    """Lets the unit read a file whose path the installer cannot change, or raises CommandFailed."""
     machine = changes.machine
-    for path in re.findall(r",(?:pub|priv)-key=([^,]+)", auth_token):
-        if unit.has_own_access or machine.can_access(unit.user, str(PurePath(role.state_dir, path))):
-            continue
-        if not (machine.info(path) and _may_own(changes, role, unit.user, path)):
-            raise CommandFailed(f"--auth-token: the unit cannot read {path}; move it to {ETC}")
-        changes.add(Own(path, unit.user))
+    path = str(PurePath(role.state_dir, path))
+    if unit.has_own_mounts or machine.can_access(unit.user, path, "r", unit.groups):
+        return
+    if machine.info(path) is None:
+        raise CommandFailed(f"{named_by}: {path} does not exist")
+    if not _may_own(changes, role, unit.user, path):
+        hint = f"Copy it to {ETC}, where this command gives it to that user, and name the copy. {_GROUP_ADVICE}"
+        raise CommandFailed(f"{named_by}: {role.unit} runs as {unit.user}, who cannot read {path}", hint=hint)
+    changes.add(Own(path, unit.user))
 
 
 def _may_own(changes: Changes, role: Role, user: str, path: str) -> bool:
@@ -188,6 +201,8 @@ def place_outputs(changes: Changes, role: Role, unit: Unit, values: Values, give
     """Returns the directories that the unit's sandbox must make writable."""
     directories = set()
     for name, path in _output_directories(role, values):
+        if (info := changes.machine.info(path)) and not stat.S_ISDIR(info.mode):
+            raise CommandFailed(f"--{name}: {path} is not a directory")
         if name == "data-dir":
             _own_restored_data(changes, unit.user, path)
         if is_within(path, role.state_dir, role.log_dir):
@@ -195,8 +210,9 @@ def place_outputs(changes: Changes, role: Role, unit: Unit, values: Values, give
         if unit.has_own_access and name not in given:
             continue
         _check_reachable(changes, role, unit.user, name, path)
-        _make_writable(changes, unit.user, name, path, may_create=name in given)
+        _make_writable(changes, role, unit.user, name, path, may_create=name in given)
         directories.add(path)
+    _check_log_files(changes, role, unit, values)
     return sorted(directories)
 
 
@@ -217,7 +233,7 @@ def _check_reachable(changes: Changes, role: Role, user: str, name: str, path: s
         raise CommandFailed(f"--{name}: the unit's user {user} cannot enter {ancestor}")
 
 
-def _make_writable(changes: Changes, user: str, name: str, path: str, *, may_create: bool) -> None:
+def _make_writable(changes: Changes, role: Role, user: str, name: str, path: str, *, may_create: bool) -> None:
     machine = changes.machine
     if machine.info(path) is None:
         if not may_create:
@@ -225,18 +241,48 @@ def _make_writable(changes: Changes, user: str, name: str, path: str, *, may_cre
         changes.add(MakeDirectory(path, user))
     elif not machine.can_access(user, path, "w"):
         # Only a new volume or a restored member is certain to hold nothing of another program.
-        if not set(machine.entries(path)) <= {LOST_AND_FOUND, "member", "fixtures"}:
-            hint = f"If no other program uses that directory, run `{_chown_command(changes, user, path)}`."
+        is_unused = set(machine.entries(path)) <= {LOST_AND_FOUND, "member", "fixtures"}
+        if not is_unused or _SYSTEM_DIRECTORIES.fullmatch(path):
+            hint = _advice_for_directory(changes, role, user, name, path)
             raise CommandFailed(f"--{name}: the unit's user {user} cannot write to {path}", hint=hint)
         changes.add(Own(path, user))
+
+
+def _advice_for_directory(changes: Changes, role: Role, user: str, name: str, path: str) -> str:
+    """Advises a new owner only for a directory that has nothing but kvorum's data."""
+    if name in _LOG_FLAGS:
+        return f"A log needs a directory of its own, such as {role.log_dir}."
+    entries = set(changes.machine.entries(path)) - {LOST_AND_FOUND}
+    if all(map(_OWN_ENTRY.fullmatch, entries)) and not _SYSTEM_DIRECTORIES.fullmatch(path):
+        return f"If no other program uses that directory, run `{_chown_command(changes, user, path)}`."
+    return f"Other programs may use that directory, so name a new one, such as {PurePath(path, role.unit)}."
+
+
+def _check_log_files(changes: Changes, role: Role, unit: Unit, values: Values) -> None:
+    """Gives the unit a log file that root has created in its log directory, and rejects other unwritable ones."""
+    machine = changes.machine
+    for name, path in _log_files(values):
+        info = machine.info(path)
+        if info and stat.S_ISDIR(info.mode):
+            raise CommandFailed(f"--{name}: {path} is a directory, not a file")
+        if info is None or unit.has_own_mounts or machine.can_access(unit.user, path, "w", unit.groups):
+            continue
+        if not is_within(path, role.log_dir) or machine.link_target(path):
+            raise CommandFailed(f"--{name}: the unit's user {unit.user} cannot write to the existing file {path}")
+        changes.add(Own(path, unit.user))
+
+
+def _log_files(values: Values) -> Iterator[tuple[str, str]]:
+    outputs = [("log-outputs", path) for path in values.get("log-outputs", "").split(",")]
+    for name, path in (*outputs, ("audit-log-path", values.get("audit-log-path", ""))):
+        if path.startswith("/") and not is_within(path, "/dev", "/proc"):
+            yield name, path
 
 
 def _output_directories(role: Role, values: Values) -> Iterator[tuple[str, str]]:
     for name in filter(values.get, ("data-dir", "wal-dir")):
         yield name, str(PurePath(role.state_dir, values[name]))
-    outputs = [("log-outputs", path) for path in values.get("log-outputs", "").split(",")]
-    for name, path in (*outputs, ("audit-log-path", values.get("audit-log-path", ""))):
-        if path.startswith("/") and not is_within(path, "/dev", "/proc"):
-            yield name, str(PurePath(path).parent)
+    for name, path in _log_files(values):
+        yield name, str(PurePath(path).parent)
     if role == BACKUP and (directory := directory_of(values["to"])):
         yield "to", str(directory)

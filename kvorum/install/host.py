@@ -1,11 +1,14 @@
 """Reads this machine, and the release that is running."""
 
+import grp
 import hashlib
 import os
 import pwd
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +16,7 @@ import kvorum
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.runtime.memory import cgroup_limit_bytes
 from kvorum.install import checks, cluster
-from kvorum.install.interfaces import FileInfo, Peers, Release, UnitState, Values
+from kvorum.install.interfaces import FileInfo, Findings, Peers, Release, UnitState, Values
 from kvorum.install.layout import FILE_LIST, HIDDEN, MEMBER, RELEASES, Role, is_within
 from kvorum.node.capabilities import CAPABILITIES
 from kvorum.node.config import Config
@@ -36,8 +39,23 @@ def unit_properties(unit: str) -> dict[str, str]:
     return dict.fromkeys(names.split(","), "") | {name: text for name, _, text in (x.partition("=") for x in lines)}
 
 
-def _main_pid(role: Role) -> int:
-    return int(unit_properties(role.unit)["MainPID"] or 0)
+def _pids(role: Role) -> list[int]:
+    """Returns the processes of the role's unit, which are those in the cgroup of its main process."""
+    main = int(unit_properties(role.unit)["MainPID"] or 0)
+    if not main:
+        return []
+    cgroups = {}
+    for file in Path("/proc").glob("[0-9]*/cgroup"):
+        with suppress(OSError):  # The process has just exited.
+            cgroups[int(file.parent.name)] = file.read_text()
+    return [pid for pid, cgroup in cgroups.items() if cgroup == cgroups.get(main)] or [main]
+
+
+def _group_id(group: str) -> int:
+    try:
+        return int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
+    except KeyError:
+        raise CommandFailed(f"the unit's group {group} does not exist") from None
 
 
 class Host:
@@ -48,6 +66,7 @@ class Host:
         self.memory_bytes = min(
             filter(None, (os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), cgroup_limit_bytes()))
         )
+        self.first_unprivileged_port = int(self.read("/proc/sys/net/ipv4/ip_unprivileged_port_start") or 1024)
 
     def read(self, path: str) -> bytes | None:
         return Path(path).read_bytes() if Path(path).exists() else None
@@ -68,13 +87,20 @@ class Host:
         except KeyError:
             return False
 
-    def can_access(self, user: str, path: str, access: str = "r") -> bool:
+    def can_access(self, user: str, path: str, access: str = "r", groups: Sequence[str] = ()) -> bool:
         """The kernel decides, so that groups and ACLs count."""
         if is_within(path, *HIDDEN) or is_within(os.path.realpath(path), *HIDDEN):
             return False
         uid, gid = account(user) if self.has_user(user) else (_NOBODY, _NOBODY)
-        groups, command = os.getgrouplist(user, gid), ["/bin/sh", "-c", f'test -{access} "$0"', path]
-        return not subprocess.run(command, user=uid, group=gid, extra_groups=groups, env={}, cwd="/").returncode
+        group_ids = [*os.getgrouplist(user, gid), *map(_group_id, groups)]
+        command = ["/bin/sh", "-c", f'test -{access} "$0"', path]
+        return not subprocess.run(command, user=uid, group=gid, extra_groups=group_ids, env={}, cwd="/").returncode
+
+    def is_read_only(self, path: str) -> bool:
+        # A link is replaced, so the file system of its target does not count.
+        start = Path(path).parent if Path(path).is_symlink() else Path(path)
+        existing = next(each for each in (start, *start.parents) if each.exists())
+        return bool(os.statvfs(existing).f_flag & os.ST_RDONLY)
 
     def unit(self, name: str) -> UnitState:
         unit = unit_properties(name)
@@ -85,11 +111,11 @@ class Host:
     def peers(self, config: Config) -> Peers:
         return cluster.query_peers(config)
 
-    def check_member(self, config: Config) -> None:
-        checks.check_member(config, _main_pid(MEMBER))
+    def check_member(self, config: Config, flags: Values) -> Findings:
+        return checks.check_member(config, flags, _pids(MEMBER))
 
-    def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> None:
-        checks.check_server(role, flags, variables, _main_pid(role), has_new_store=has_new_store)
+    def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> Findings:
+        return checks.check_server(role, flags, variables, _pids(role), has_new_store=has_new_store)
 
 
 def account(user: str) -> tuple[int, int]:

@@ -48,9 +48,30 @@ class Peers(NamedTuple):
     """None if no member runs."""
 
 
+class Mistake(NamedTuple):
+    """A setting with which the server would start, but not work."""
+
+    flags: tuple[str, ...]
+    text: str
+    hint: str
+
+
+class Findings(NamedTuple):
+    """The result of a server's own checks: its warnings, and what it needs from its unit."""
+
+    warnings: Sequence[str] = ()
+    mistakes: Sequence[Mistake] = ()
+    files: Mapping[str, str] = {}
+    """The files that it reads although no flag has them as its value, each with the setting that names it."""
+    ports: Sequence[int] = ()
+    sockets: Sequence[str] = ()
+    """The paths of the Unix sockets on which it listens."""
+
+
 class Machine(Protocol):
     now_s: float
     memory_bytes: int
+    first_unprivileged_port: int
 
     def read(self, path: str) -> bytes | None:
         """None if the file does not exist."""
@@ -65,15 +86,18 @@ class Machine(Protocol):
 
     def has_user(self, user: str) -> bool: ...
 
-    def can_access(self, user: str, path: str, access: str = "r") -> bool:
+    def can_access(self, user: str, path: str, access: str = "r", groups: Sequence[str] = ()) -> bool:
         """Whether a unit of this user, who may not exist yet, has the access `r`, `w` or `x` to an existing path."""
+
+    def is_read_only(self, path: str) -> bool:
+        """Whether the file system prevents even root from creating or changing this path."""
 
     def unit(self, name: str) -> UnitState: ...
 
     def peers(self, config: Config) -> Peers: ...
 
-    def check_member(self, config: Config) -> None:
+    def check_member(self, config: Config, flags: Values) -> Findings:
         """Raises CommandFailed if the member would not start."""
 
-    def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> None:
+    def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> Findings:
         """Raises CommandFailed if a proxy, gateway or backup would not start."""

@@ -6,12 +6,12 @@ from typing import Final
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.install import leaked_files, releases, removal, server_file
 from kvorum.install.changes import Changes
-from kvorum.install.configure import Configured
+from kvorum.install.configure import Configured, Request
 from kvorum.install.configure_member import END_RECOVERY
 from kvorum.install.interfaces import Machine, Release, Values
-from kvorum.install.layout import BACKUP, GATEWAY, PREVIOUS, ROLES, ROOT_CREDENTIALS, Role
+from kvorum.install.layout import BACKUP, CURRENT, GATEWAY, ROLES, ROOT_CREDENTIALS, Role
 from kvorum.install.record import read_record
-from kvorum.install.role_plan import Request, plan_role
+from kvorum.install.role_plan import plan_role
 
 _STATUS: Final = "`kvorumctl cluster status`"
 
@@ -30,6 +30,7 @@ def install(changes: Changes, release: Release, role: Role, given: Values, envir
             plan_role(changes, Request(companion, release))
     if any(other != role and other.is_server for other in on_other_releases):
         changes.notes.append("Other roles on this machine run another release, until you run `kvorum upgrade`.")
+    _check_file_systems(changes)
     changes.notes.append(f"Next: {_next_step(changes, role, given, configured)}.")
 
 
@@ -40,6 +41,14 @@ def _check_is_not_newer(machine: Machine, role: Role, release: Release) -> None:
             f"this machine has release {version}, which is newer than this one",
             hint=f"Use {role.link}/bin/kvorum, or go back with this release's `kvorum upgrade`.",
         )
+
+
+def _check_file_systems(changes: Changes) -> None:
+    """Raises CommandFailed if the plan would stop halfway, at a path that cannot change."""
+    for step in changes.steps:
+        path = getattr(step, "path", "")
+        if path and changes.machine.is_read_only(path):
+            raise CommandFailed(f"{path} is on a read-only file system")
 
 
 def _next_step(changes: Changes, role: Role, given: Values, configured: Configured) -> str:
@@ -83,6 +92,7 @@ def upgrade(changes: Changes, release: Release) -> None:
             changes.notes.append(f"{role.unit} is disabled, and keeps its release until `kvorum install {role.name}`.")
     releases.make_current(changes, release)
     _keep_two_releases(changes, release, upgraded)
+    _check_file_systems(changes)
     changes.notes.append(f"Next: upgrade the other machines, the proxies one after another, and run {_STATUS}.")
 
 
@@ -93,8 +103,8 @@ def _keep_two_releases(changes: Changes, release: Release, upgraded: list[Role])
         return
     in_use = [changes.machine.link_target(role.link) for role in ROLES if role not in upgraded]
     releases.delete_all_but(changes, [release.path, previous, *in_use])
-    if previous:
-        changes.notes.append(f"To go back, run `{PREVIOUS}/bin/kvorum upgrade`.")
+    if previous and changes.machine.link_target(CURRENT) != release.path:
+        changes.notes.append(f"To go back, run `{previous}/bin/kvorum upgrade` on every machine.")
 
 
 def uninstall(changes: Changes, role: Role) -> None:
@@ -102,6 +112,7 @@ def uninstall(changes: Changes, role: Role) -> None:
     remains = removal.find_remains(changes, role)
     removal.stop(changes, role, remains.member)
     edited_units = removal.remove_units(changes, role)
+    _check_file_systems(changes)
     changes.notes += remains.advice
     changes.notes += removal.deletion_advice(changes.machine, role, [*remains.paths, *edited_units])
     changes.notes.append(f"Next: to run it again, use `kvorum install {role.name}`.")

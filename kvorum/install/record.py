@@ -43,6 +43,8 @@ class Record(NamedTuple):
     """A digest of the release, unit and settings with which it was started. It is not stored while a restart is due."""
     good_release: str = ""
     """The path of the release with which it last started successfully."""
+    settings: Mapping[str, str] | None = None
+    """Those of that start, without secrets. None if they are unknown."""
 
 
 def read_record(machine: Machine, role: Role) -> Record:
@@ -61,6 +63,7 @@ def read_record(machine: Machine, role: Role) -> Record:
         progress=progress,
         inputs_digest=inputs_digest,
         good_release=fields.get("good_release", ""),
+        settings=fields.get("settings"),
     )
 
 
@@ -72,5 +75,6 @@ def write_record(role: Role, record: Record) -> WriteRecord:
         "started_with": "" if record.progress.is_restart_due else record.inputs_digest,
         "is_starting": record.progress.has_unfinished_start,
         "good_release": record.good_release,
+        "settings": record.settings,
     }
     return WriteRecord(role.record_file, json.dumps(fields).encode(), "root")

@@ -7,7 +7,7 @@ from pathlib import PurePath
 from kvorum.install.changes import Changes
 from kvorum.install.interfaces import Machine, Release
 from kvorum.install.layout import COMMANDS, CURRENT, MANUAL_PREFIX, PREVIOUS, RELEASE_NAME, RELEASES, SERVERS
-from kvorum.install.record import read_record
+from kvorum.install.record import Record, read_record
 from kvorum.install.steps import CopyRelease, DeleteRelease
 
 
@@ -39,19 +39,42 @@ def previous_after(machine: Machine, release: Release) -> str:
     return current
 
 
+def way_back(machine: Machine, release: Release, record: Record) -> str:
+    """Returns the path of a role's last good release, unless it keeps that release or is going back already.
+
+    Advice must name this path, and not the link `previous`. After an upgrade has halted, that link leads to an older
+    release on the machines that it has not reached.
+    """
+    is_going_back = release.path == machine.link_target(PREVIOUS) or is_newer(record.version, release.version)
+    if record.good_release == release.path or is_going_back:
+        return ""
+    return record.good_release
+
+
 def make_current(changes: Changes, release: Release) -> None:
     """Links `current`, `previous` and the commands."""
     machine = changes.machine
     changes.link(PREVIOUS, previous_after(machine, release))
     changes.link(CURRENT, release.path)
-    for path in COMMANDS:
-        if machine.info(path) and not machine.link_target(path):
-            changes.notes.append(f"{path} is not a link, and stays. This release's commands are in {CURRENT}/bin.")
-        else:
-            changes.link(path, f"{CURRENT}/bin/{PurePath(path).name}")
+    _link_commands(changes)
     is_first = not machine.link_target(CURRENT)
     if is_first and release.path != MANUAL_PREFIX and machine.info(f"{MANUAL_PREFIX}/bin/kvorum"):
         changes.notes.append(f"{MANUAL_PREFIX} stays as it is. Take it out of PATH to get the new kvorumctl.")
+
+
+def _link_commands(changes: Changes) -> None:
+    machine = changes.machine
+    advice = f"This release's commands are in {CURRENT}/bin."
+    for path in COMMANDS:
+        target = f"{CURRENT}/bin/{PurePath(path).name}"
+        if machine.link_target(path) == target:
+            continue
+        if machine.is_read_only(path):
+            changes.notes.append(f"{PurePath(path).parent} is read-only, so it gets no links. {advice}")
+        elif machine.info(path) and not machine.link_target(path):
+            changes.notes.append(f"{path} is not a link, and stays. {advice}")
+        else:
+            changes.link(path, target)
 
 
 def delete_all_but(changes: Changes, kept: Iterable[str]) -> None:

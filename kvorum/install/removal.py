@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.install import layout, member_file, server_file
-from kvorum.install.changes import Changes, is_unedited
+from kvorum.install.changes import Changes, Locking, is_unedited
 from kvorum.install.interfaces import Machine
 from kvorum.install.layout import BACKUP, MEMBER, RELEASES, ROLES, SNAPSHOT, Role
 from kvorum.install.steps import RELOAD, Lock, Remove, Systemctl, Unlock
@@ -34,8 +34,10 @@ def find_remains(changes: Changes, role: Role) -> Remains:
             store = server_file.read(role, changes.text(role.settings_file)).get("to", "")
             return Remains([*paths, store, layout.BACKUP_KEYS])
     except CommandFailed as error:
-        if role == MEMBER and changes.machine.unit(role.unit).is_running and not changes.force:
-            raise CommandFailed(error.text, hint="Correct that, or add --force to stop the member unchecked.") from None
+        if role == MEMBER and changes.machine.unit(role.unit).is_running and changes.locking is not Locking.SKIPPED:
+            raise CommandFailed(
+                error.text, hint="Correct that, or add --skip-lock to stop the member unchecked."
+            ) from None
         changes.notes.append(f"Warning: {error.text}")
     return Remains(paths)
 
@@ -61,7 +63,7 @@ def stop(changes: Changes, role: Role, member: Config | None) -> None:
     if not state.is_in_use:
         return
     disable = Systemctl(f"disable --now {role.unit}")
-    if member and not changes.force:
+    if member and changes.locking is not Locking.SKIPPED:
         has_data = member_file.has_data(changes.machine, member)
         if state.is_ready or (state.is_running and has_data):
             changes.steps += [Lock(member), disable, Unlock(awaits_health=False)]
@@ -93,7 +95,8 @@ def deletion_advice(machine: Machine, role: Role, paths: Sequence[str]) -> list[
     if topmost:
         advice.append(f"Its data, settings and keys stay. To delete them for good, run `rm -r {shlex.join(topmost)}`.")
     if machine.info(RELEASES) and not any(_is_in_use(machine, other) for other in ROLES if other != role):
-        advice.append(f"To delete kvorum itself, run `rm -r {RELEASES} {' '.join(layout.COMMANDS)}`.")
+        links = [path for path in layout.COMMANDS if machine.link_target(path).startswith(layout.CURRENT)]
+        advice.append(f"To delete kvorum itself, run `rm -r {shlex.join([RELEASES, *links])}`.")
     return advice
 
 

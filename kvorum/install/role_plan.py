@@ -1,28 +1,16 @@
 """Plans one role in three stages: collect the facts, decide whether its unit restarts, and produce the steps."""
 
-from collections.abc import Mapping
 from enum import Enum, auto
 from typing import NamedTuple
 
 from kvorum.install import configure_member, configure_server, releases, safety
-from kvorum.install.changes import Changes, digest
-from kvorum.install.configure import Configured
-from kvorum.install.interfaces import Release, UnitState
+from kvorum.install.changes import Changes, Locking, digest
+from kvorum.install.configure import Configured, Request
+from kvorum.install.interfaces import UnitState
 from kvorum.install.layout import MEMBER, UNITS, Readiness, Role
 from kvorum.install.record import Progress, Record, read_record, write_record
 from kvorum.install.steps import RELOAD, AddUser, AwaitReady, Lock, Restart, Step, Systemctl, Unlock
 from kvorum.install.units import Unit, unit_for
-
-
-class Request(NamedTuple):
-    """The operator's request for one role. An upgrade has only the role and the release."""
-
-    role: Role
-    release: Release
-    given: Mapping[str, str] = {}
-    environ: Mapping[str, str] = {}
-    enables: bool = False
-    """Whether the command names this role, and so enables and starts its unit."""
 
 
 class Facts(NamedTuple):
@@ -35,6 +23,8 @@ class Facts(NamedTuple):
     inputs_digest: str
     is_outdated: bool
     """Whether the unit has not been started with the release and files that it has after those steps."""
+    way_back: str
+    """The path of the release to go back to if this one fails, or ""."""
 
 
 class Decision(Enum):
@@ -53,8 +43,8 @@ def plan_role(changes: Changes, request: Request) -> Configured:
     """Adds the steps and notes for one role. Raises CommandFailed if the request is invalid or unsafe."""
     releases.copy(changes, request.release)
     facts = _collect_facts(changes, request)
-    decision = _decide(facts, skips_lock=changes.force)
-    changes.steps += _steps(facts, decision)
+    decision = _decide(facts, skips_lock=changes.locking is Locking.SKIPPED)
+    changes.steps += _steps(facts, decision, is_lock_optional=changes.locking is Locking.IF_GRANTED)
     return facts.configured
 
 
@@ -80,7 +70,9 @@ def _collect_facts(changes: Changes, request: Request) -> Facts:
     is_due = record.progress.is_restart_due or record.version != release.version
     # An operator's edit needs a restart only if it changes a setting, and the server has not started since.
     is_edited = inputs_digest != record.inputs_digest and _is_modified_since(changes, paths, state.started_s)
-    return Facts(request, state, record, configured, draft.steps, inputs_digest, is_changing or is_due or is_edited)
+    is_outdated = is_changing or is_due or is_edited
+    way_back = releases.way_back(changes.machine, release, record)
+    return Facts(request, state, record, configured, draft.steps, inputs_digest, is_outdated, way_back)
 
 
 def _plan_files(changes: Changes, request: Request, unit: Unit, record: Record) -> Configured:
@@ -90,11 +82,10 @@ def _plan_files(changes: Changes, request: Request, unit: Unit, record: Record) 
         changes.add(AddUser(unit.user))
     releases.make_current(changes, release)
     changes.link(role.link, release.path)
-    is_known = bool(record.version)
     if role == MEMBER:
-        return configure_member.configure(changes, release, unit, request.given, is_known=is_known)
+        return configure_member.configure(changes, request, unit, record)
     if role.is_server:
-        return configure_server.configure(changes, role, unit, request.given, request.environ, is_known=is_known)
+        return configure_server.configure(changes, request, unit, record)
     if role.timer:
         changes.generate(f"{UNITS}/{role.timer}", release.templates[role.timer])
     changes.write(role.unit_file, unit.text)
@@ -144,15 +135,18 @@ def _decide(facts: Facts, *, skips_lock: bool) -> Decision:
     return Decision.RESTART
 
 
-def _steps(facts: Facts, decision: Decision) -> list[Step]:
+def _steps(facts: Facts, decision: Decision, *, is_lock_optional: bool) -> list[Step]:
     role = facts.request.role
     release = facts.request.release
     record = facts.record
-    done = Record(release.version, release.features, Progress.DONE, facts.inputs_digest, release.path)
+    configured = facts.configured
+    done = Record(
+        release.version, release.features, Progress.DONE, facts.inputs_digest, release.path, configured.settings
+    )
     steps: list[Step] = []
     if decision is Decision.RESTART_UNDER_LOCK:
-        assert facts.configured.member
-        steps.append(Lock(facts.configured.member))
+        assert configured.member
+        steps.append(Lock(configured.member, configured.next_member, is_lock_optional, facts.way_back))
     if facts.is_outdated:
         features = {**record.features, **release.features}
         steps.append(write_record(role, record._replace(features=features, progress=record.progress.after_change())))
@@ -163,9 +157,11 @@ def _steps(facts: Facts, decision: Decision) -> list[Step]:
         steps.append(Systemctl(f"enable {role.unit}"))
     if decision.starts_a_process:
         steps.append(Restart(role.unit, "start" if decision is Decision.START else "restart"))
-        steps.append(write_record(role, done._replace(progress=Progress.STARTING, good_release=record.good_release)))
+        starting = done._replace(progress=Progress.STARTING, good_release=record.good_release, settings=record.settings)
+        steps.append(write_record(role, starting))
     if decision is not Decision.LEAVE_STOPPED:
-        steps.append(AwaitReady(role.unit, _must_serve(facts, decision), facts.configured.health_url))
+        must_serve = _must_serve(facts, decision, is_lock_optional=is_lock_optional)
+        steps.append(AwaitReady(role.unit, must_serve, configured.health_url, facts.way_back))
     if decision is Decision.RESTART_UNDER_LOCK:
         steps.append(Unlock(awaits_health=True))
     if facts.is_outdated or decision.starts_a_process or record != done:
@@ -173,9 +169,9 @@ def _steps(facts: Facts, decision: Decision) -> list[Step]:
     return steps
 
 
-def _must_serve(facts: Facts, decision: Decision) -> bool:
+def _must_serve(facts: Facts, decision: Decision, *, is_lock_optional: bool) -> bool:
     """Whether it is an error if the server runs but does not serve."""
-    if decision is Decision.RESTART_UNDER_LOCK:
+    if decision is Decision.RESTART_UNDER_LOCK and not is_lock_optional:
         return True
     match facts.request.role.readiness:
         case Readiness.ALWAYS:

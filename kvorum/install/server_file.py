@@ -49,6 +49,12 @@ def read(role: Role, text: str) -> dict[str, str]:
     return from_variables(role, env_file.read(text)) | _flags_in(role, text)
 
 
+def other_variables(role: Role, text: str) -> dict[str, str]:
+    """Returns the file's variables that stand for no flag, such as the keys of a bucket."""
+    for_flags = {"FLAGS"}.union(*_VARIABLES[role].values())
+    return {name: value for name, value in env_file.read(text).items() if name not in for_flags}
+
+
 def edit(role: Role, text: str, values: Values) -> str:
     """Returns the file with exactly these settings."""
     current = env_file.read(text)

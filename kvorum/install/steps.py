@@ -109,12 +109,20 @@ class AwaitReady(Step):
     unit: str
     must_serve: bool
     health_url: str = ""
+    good_release: str = ""
+    """The path of the release to go back to, if this step starts a newer one."""
 
 
 @dataclass
 class Lock(Step):
     TEXT = "take the cluster's restart lock, and check that this member may stop"
     config: Config = field(repr=False)
+    next_config: Config | None = field(default=None, repr=False)
+    """The settings with which the member starts again."""
+    is_optional: bool = False
+    """Whether the member may stop in a cluster that grants no lock."""
+    good_release: str = ""
+    """The path of the release to go back to, if the member is to get a newer one."""
 
 
 @dataclass

@@ -10,6 +10,8 @@ from kvorum.install.changes import Changes, is_unedited, stamped
 from kvorum.install.interfaces import Release
 from kvorum.install.layout import GATEWAY, MANUAL_PREFIX, MEMBER, Role
 
+BIND_CAPABILITY: Final = "CAP_NET_BIND_SERVICE"
+
 _NAME: Final = r"/bin/(kvorum(?:ctl|-snapshot)?)"
 _PROGRAM: Final = re.compile(rf'^(ExecStart=.*?)(?:"/[^"\n]*{_NAME}"|/\S*{_NAME}(?!\S))', re.MULTILINE)
 
@@ -31,14 +33,61 @@ class Unit(NamedTuple):
     def user(self) -> str:
         return (self.values("User") or ["root"])[-1]
 
+    def _words(self, key: str) -> list[str]:
+        return env_file.split_words(" ".join(self.values(key)))
+
+    @property
+    def groups(self) -> list[str]:
+        return self._words("Group")[-1:] + self._words("SupplementaryGroups")
+
+    @property
+    def has_own_mounts(self) -> bool:
+        """Whether the operator has changed the paths that it sees, which the installer cannot evaluate."""
+        mounts = self.values("(?:LoadCredential\\w*|Bind\\w*Paths)")
+        return bool(mounts) or self.values("ProtectHome")[-1:] != ["yes"]
+
     @property
     def has_own_access(self) -> bool:
-        """Whether the operator has given it access to files in a way that the installer cannot evaluate."""
-        granted = self.values("(?:Group|SupplementaryGroups|LoadCredential\\w*|Bind\\w*Paths)")
-        return bool(granted) or self.values("ProtectHome")[-1:] != ["yes"]
+        """Whether the operator has given it access to more files than its user has."""
+        return bool(self.groups) or self.has_own_mounts
+
+    @property
+    def writable_directories(self) -> list[str]:
+        directories = [path.lstrip("-+") for path in self._words("ReadWritePaths")]
+        for key, parent in (("Runtime", "/run"), ("Runtime", "/var/run"), ("State", "/var/lib"), ("Logs", "/var/log")):
+            directories += [f"{parent}/{name.partition(':')[0]}" for name in self._words(f"{key}Directory")]
+        return [*directories, "/tmp", "/var/tmp"]
+
+    @property
+    def may_bind_privileged_ports(self) -> bool:
+        is_bounded = any("CapabilityBoundingSet" in text for text in (self.text, *self.drop_ins.values()))
+        if is_bounded and not self._has_capability("CapabilityBoundingSet"):
+            return False
+        return self.user in ("root", "0") or self._has_capability("AmbientCapabilities")
+
+    def _has_capability(self, key: str) -> bool:
+        """A line with `~` removes the listed capabilities, from all of them if it is the first line or lists none."""
+        has_it = False
+        for index, line in enumerate(self.values(key)):
+            is_listed = BIND_CAPABILITY in line.upper()
+            if not line.startswith("~"):
+                has_it = has_it or is_listed
+            else:
+                has_it = (has_it or index == 0 or line == "~") and not is_listed
+        return has_it
+
+    def memory_limit_bytes(self, machine_bytes: int) -> int:
+        """Returns the lowest of its memory limits, or 0 if it has none. systemd ignores an invalid one."""
+        limits = []
+        for key in ("MemoryMax", "MemoryHigh", "MemoryLimit"):
+            last = (self.values(key) or [""])[-1]
+            if match := re.fullmatch(r"(\d+(?:\.\d+)?) *([KMGT%]?)", last):
+                unit = machine_bytes / 100 if match[2] == "%" else 1024 ** " KMGT".index(match[2] or " ")
+                limits.append(int(float(match[1]) * unit))
+        return min(limits, default=0)
 
     def variables(self, changes: Changes) -> dict[str, str]:
-        words = env_file.split_words(" ".join(self.values("Environment")))
+        words = self._words("Environment")
         variables = {name: value for name, _, value in (word.partition("=") for word in words)}
         for path in self.values("EnvironmentFile"):
             variables |= env_file.read(changes.text(path.removeprefix("-")))

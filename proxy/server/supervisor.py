@@ -78,7 +78,7 @@ def _serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logge
         config.audit.check_writable()
         if config.audit.rotation is not None and standard_stream(config.audit.path) is not None:
             logger.warn("--enable-log-rotation has no effect: the audit log is not a file", path=config.audit.path)
-    config = _with_endpoints(config, logger)
+    config = with_discovered_endpoints(config, logger)
     if config.auto_tls:
         _provide_certificate(config, logger)
     if (tls := config.listen_tls) is not None and tls.crl_file and not tls.trusted_ca_file:
@@ -116,7 +116,8 @@ def check_files(config: ProxyConfig) -> NamespacesFile | None:
     return namespaces
 
 
-def _with_endpoints(config: ProxyConfig, logger: Logger) -> ProxyConfig:
+def with_discovered_endpoints(config: ProxyConfig, logger: Logger) -> ProxyConfig:
+    """Returns the settings with the endpoints of --discovery-srv, if that is set. Raises StartFailed."""
     if not config.discovery_srv:
         return config
     from kvorum.base.net.srv import srv_records  # imports a large library

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.install import member_file, plan, server_file, steps
 from kvorum.install.changes import Changes
-from kvorum.install.interfaces import FileInfo, Peers, Release, UnitState
+from kvorum.install.interfaces import FileInfo, Findings, Peers, Release, UnitState
 from kvorum.install.layout import BACKUP, GATEWAY, HIDDEN, MEMBER, PROXY, RELEASES, ROLES, UNITS, is_within
 
 NOW_S = 1_800_000_000
@@ -42,6 +42,10 @@ class File(NamedTuple):
 
 class FakeMachine:
     memory_bytes = 8 << 30
+    first_unprivileged_port = 1024
+    read_only = ()
+    findings = Findings()
+    """The servers' checks need real files, so they have their own tests."""
 
     def __init__(self):
         self.now_s, self.cluster, self.is_locked = NOW_S, Peers(), False
@@ -95,11 +99,14 @@ class FakeMachine:
     def has_user(self, user):
         return user in self.users
 
-    def can_access(self, user, path, access="r"):
+    def can_access(self, user, path, access="r", groups=()):
         if path not in self.files or is_within(path, *HIDDEN):
             return False
         owners = {self.files[str(each)].owner for each in (path, *PurePath(path).parents)}
-        return owners <= {"", user} and (access != "w" or self.files[path].owner == user)
+        return owners <= {"", user, *groups} and (access != "w" or self.files[path].owner == user)
+
+    def is_read_only(self, path):
+        return is_within(path, *self.read_only)
 
     def unit(self, name):
         return UnitState(name in self.enabled, name in self.running, self.started_s.get(name, 0))
@@ -107,11 +114,12 @@ class FakeMachine:
     def peers(self, config):
         return self.cluster
 
-    def check_member(self, config):
-        """The servers' checks need real files, so they have their own tests."""
+    def check_member(self, config, flags):
+        return self.findings
 
     def check_server(self, role, flags, variables, has_new_store):
         self.checked_variables = variables
+        return self.findings
 
     # Running plans.
 
@@ -126,10 +134,8 @@ class FakeMachine:
             self.apply(step)
         return changes
 
-    def install(self, role, flags=None, release=OLD, environ=None, force=False):
-        return self.run(
-            plan.install, release, role, FLAGS[role] if flags is None else flags, environ or {}, force=force
-        )
+    def install(self, role, flags=None, release=OLD, environ=None, **options):
+        return self.run(plan.install, release, role, FLAGS[role] if flags is None else flags, environ or {}, **options)
 
     def apply(self, step):
         assert getattr(step, "owner", "") in ("", *self.users)

@@ -6,6 +6,7 @@ from cryptography import x509
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net.cluster_secret import ClusterSecret, ca_bundle
 from kvorum.install import env_file, layout, plan, steps
+from kvorum.install.changes import Locking
 from kvorum.install.interfaces import Peers
 from kvorum.install.layout import BACKUP, GATEWAY, MEMBER, PREVIOUS, PROXY, REPLICA, SERVERS, SNAPSHOT
 from tests.kvorum.install.machine import (
@@ -324,7 +325,7 @@ def test_installed_key_is_not_overwritten_even_with_force(role, path, content):
     machine = installed(MEMBER, BACKUP)
     machine.put(path, content)
     with pytest.raises(CommandFailed, match=path):
-        machine.install(role, force=True)
+        machine.install(role, locking=Locking.SKIPPED)
 
 
 def test_added_backup_key_restarts_the_backup():
@@ -336,7 +337,7 @@ def test_added_backup_key_restarts_the_backup():
 @pytest.mark.parametrize("name", ["data-dir", "wal-dir"])
 def test_member_is_not_pointed_away_from_its_data(name):
     with pytest.raises(CommandFailed, match="would start without"):
-        installed(MEMBER).install(MEMBER, {name: "/srv/empty"}, force=True)
+        installed(MEMBER).install(MEMBER, {name: "/srv/empty"}, locking=Locking.SKIPPED)
 
 
 def test_upgrade_does_not_restart_a_member_with_force_new_cluster():
@@ -346,14 +347,16 @@ def test_upgrade_does_not_restart_a_member_with_force_new_cluster():
     machine.cluster = Peers()
     assert "--force-new-cluster=false" in machine.install(MEMBER, {"force-new-cluster": "true"}).notes[-1]
     with pytest.raises(CommandFailed, match="would remove all other members"):
-        machine.run(plan.upgrade, NEW, force=True)
+        machine.run(plan.upgrade, NEW, locking=Locking.SKIPPED)
 
 
 def test_upgrade_switches_nothing_before_the_lock_and_holds_it_until_the_member_is_healthy():
     planned = installed(*SERVERS).plan(plan.upgrade, NEW).steps
     kinds = [type(step) for step in planned]
     assert kinds[:2] == [steps.CopyRelease, steps.Lock] and kinds.count(steps.Lock) == 1
-    assert planned[planned.index(steps.Unlock(awaits_health=True)) - 1] == steps.AwaitReady("kvorum", True)
+    assert planned[planned.index(steps.Unlock(awaits_health=True)) - 1] == steps.AwaitReady(
+        "kvorum", True, "", OLD.path
+    )
 
 
 @pytest.mark.parametrize("force", [False, True], ids=["down", "forced"])
@@ -361,7 +364,7 @@ def test_member_that_is_down_or_forced_takes_no_lock(force):
     machine = installed(MEMBER)
     if not force:
         machine.stop("kvorum")
-    changes = machine.run(plan.upgrade, NEW, force=force)
+    changes = machine.run(plan.upgrade, NEW, locking=Locking.SKIPPED if force else Locking.REQUIRED)
     assert restarts(changes) == ["kvorum"] and not any(isinstance(step, steps.Lock) for step in changes.steps)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.install.safety import stop_obstacle
+from kvorum.install.safety import advice, stop_obstacle
 from kvorum.server.status.facts import Alarm, Facts
 
 
@@ -33,3 +33,9 @@ def test_member_may_stop_if_the_quorum_does_not_need_it(facts):
 def test_member_must_not_stop_if_that_is_not_certain_to_be_safe(facts, error, reason, is_temporary):
     obstacle = stop_obstacle(facts, error, "0", 0)
     assert reason in obstacle.reason and obstacle.is_temporary == is_temporary
+
+
+@pytest.mark.parametrize("facts", [{}, {"state": "replica"}, {"alarms": {Alarm("2", "NOSPACE")}}])
+def test_no_override_is_advised_while_the_quorum_needs_the_member(facts):
+    text = advice(stop_obstacle(members(3, [1], **facts), "", "0", 0).cause, "/opt/good")
+    assert "--" not in text and "`/opt/good/bin/kvorum upgrade`" in text

@@ -86,6 +86,26 @@ def test_empty_value_removes_a_number_too():
     assert read_flags(MEMBER, ["--quota-backend-bytes="]) == {"quota-backend-bytes": ""}
 
 
+@pytest.mark.parametrize(
+    ("role", "words", "value"),
+    [
+        (MEMBER, "--quota-backend-bytes=8GiB", "8589934592"),
+        (MEMBER, "--max-request-bytes 1.5MiB", "1572864"),
+        (PROXY, "--max-send-bytes=2MB", "2000000"),
+        (MEMBER, "--name=8GiB", "8GiB"),
+        (MEMBER, "--join a --join=b,c", "a,b,c"),
+        (MEMBER, "--certificate-hosts=a --certificate-hosts=b", "a,b"),
+        (PROXY, "--join a --join b", "a,b"),
+        (GATEWAY, "--endpoints a:1 --endpoints b:1", "a:1,b:1"),
+        (BACKUP, "--endpoints a:1 --endpoints b:1", "a:1,b:1"),
+        (BACKUP, "--to /srv/a:b", "/srv/a:b"),
+        (PROXY, "--audit-log-path=stdout", "stdout"),
+    ],
+)
+def test_flag_is_stored_as_the_server_needs_it(role, words, value):
+    assert list(read_flags(role, words.split()).values()) == [value]
+
+
 def test_relative_paths_become_absolute(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert read_flags(PROXY, ["--credentials", "p/", "--audit-log-path=-"]) == {
@@ -101,6 +121,8 @@ def test_relative_paths_become_absolute(tmp_path, monkeypatch):
         *((MEMBER, word) for word in ("--cluster-secret=", "--join=", "--name=a\nb", "--config-file=x", "x", "--x")),
         *((PROXY, word) for word in ("--credentials=", "--namespace=", "--validate-only", "x")),
         *((BACKUP, word) for word in ("--to=", "--to=ftp://x", "--encryption-key-file=")),
+        *((BACKUP, f"--to={url}") for url in ("me@nas:/dir", "me@nas:dir", "nas:dir", "10.0.0.5:/dir")),
+        *((MEMBER, word) for word in ("--data-dir=me@nas:/dir", "--wal-dir=nas:/dir", "--quota-backend-bytes=8G")),
     ],
 )
 def test_flag_that_cannot_be_installed_is_rejected(role, word):
