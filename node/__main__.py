@@ -188,12 +188,14 @@ def _serve(
     """Runs the member under one ID. `last_run` is the result of the previous run in this process."""
     bound = listeners.bind(listeners.configured_listeners(config), config.socket_reuse_port)
     try:
+        _install_staged_restore(config)
         if config.join is None:
             identity = bootstrap.load_or_create_identity(config, _remote_lookups(config, log), log)
         else:
             from kvorum.node.join.server import wait_for_identity  # lazy: only --join needs it
 
             identity = wait_for_identity(config, bound, last_run, log, partial(notify_status, environ, log))
+            _install_staged_restore(config)
         listeners.listen(bound)
         _log_start(config, identity, log)
         log.info(
@@ -260,6 +262,14 @@ def _query_peers(config: Config, log: Logger, urls: Sequence[str], options: Remo
         return remote_http.fetch_cluster(urls, config.peer_tls, options.timeout_s, log, options.log_level)
     except OSError as error:
         raise StartFailed(f"cannot load the peer TLS files: {error}") from None
+
+
+def _install_staged_restore(config: Config) -> None:
+    """Completes a `cluster init --from` that has been committed, now or before a crash."""
+    if Path(config.data_dir, datadir.STAGING).exists():
+        from kvorum.node.start.restored import install_staged  # lazy: it loads the WAL's libraries
+
+        install_staged(config)
 
 
 def _log_start(config: Config, identity: MemberIdentity, log: Logger) -> None:

@@ -32,6 +32,14 @@ LOST_AND_FOUND: Final = "lost+found"
 """Created by mkfs at the root of a volume."""
 
 CANDIDATE: Final = "member/candidate"
+STAGING: Final = "member/restore"
+STAGED_DB: Final = "db"
+STAGED_READY: Final = "ready"
+"""See `kvorum.node.join.staging`."""
+
+NEW_WAL_BYTES: Final = 128 << 20
+"""A new WAL allocates two segments."""
+
 DISCARDED: Final = "discarded-"
 NEW_CLUSTER_DEFAULTS: Final = "new-cluster-defaults"
 """Lists the settings that `kvorum install` has chosen for a new cluster. It exists until `cluster init`."""
@@ -162,6 +170,10 @@ def lock(data_dir: str, timeout_s: float = LOCK_TIMEOUT_S, owner: str = "member"
             os.close(fd)
             raise DataDirError(f"cannot lock data directory: {format_syscall_error('flock', path, error)}") from None
         return fd
+
+
+def staged_path(data_dir: str, cluster_id: int) -> Path:
+    return Path(data_dir, STAGING, f"{cluster_id:x}")
 
 
 def is_discarded_copy(name: str) -> bool:

@@ -96,8 +96,10 @@ def claim_identity(config: Config, identity: MemberIdentity) -> None:
     write_identity(config.data_dir, identity)
 
 
-def write_candidate(config: Config, member_id: int, agreed: Sequence[InitialMember] = ()) -> None:
+def write_candidate(config: Config, member_id: int, agreed: Sequence[InitialMember] = (), restore: bytes = b"") -> None:
     fields = {"id": f"{member_id:x}", "agreed": [(f"{id_:x}", name, urls) for id_, name, urls in agreed]}
+    if restore:
+        fields["restore"] = restore.hex()
     datadir.write_durably(Path(config.data_dir, CANDIDATE), orjson.dumps(fields) + b"\n")
 
 

@@ -4,7 +4,21 @@ from typing import Final
 
 from kvorum.base.cli.commands import Command
 from kvorum.base.cli.flags import duration, switch, text
-from kvorum.ctl.keyspace_commands import SETTINGS
+from kvorum.ctl.backup_commands import KEY_FILE, TO_REVISION, TO_TIME
+from kvorum.ctl.keyspace_commands import SETTINGS, YES
+
+RESTORE_FLAGS: Final = (
+    TO_TIME,
+    TO_REVISION,
+    KEY_FILE,
+    switch("replica", "Create a standby, which keeps the source's revisions, for `kvorumctl replica follow`."),
+    switch(
+        "keep-revision", "Keep the revision and history; safe only if nothing was written after the source."
+    ),
+    switch("activate", "Activate the restored keyspaces; otherwise they stay retired.", True),
+    switch("keep-leases", "Keep the leases of the activated keyspaces, at the risk that two clients hold one lock."),
+    switch("skip-hash-check", "Accept a snapshot without a checksum, such as a copy from etcd's data directory."),
+)
 
 CLUSTER: Final = Command(
     "cluster",
@@ -12,12 +26,19 @@ CLUSTER: Final = Command(
     commands=(
         Command(
             "init",
-            "Create a cluster of the members that wait with --join.",
+            "Create a cluster of the members that wait with --join, either empty or from a backup.",
             "kvorum.ctl.subcommands.cluster.init:init",
-            flags=(duration("wait", "How long to retry while a member is unreachable or the cluster starts.", 30),),
+            flags=(
+                text("from", "Snapshot file of kvorum or etcd, or the directory or URL of a continuous backup."),
+                *RESTORE_FLAGS,
+                YES,
+                duration("wait", "How long to retry while a member is unreachable or the cluster starts.", 30),
+            ),
             long_help=(
                 "It succeeds only if every member in the --join list runs and has no data. If the cluster exists\n"
-                "already, it changes nothing. With mTLS, it requires the certificate of root."
+                "already, it changes nothing. With mTLS, it requires the certificate of root.\n\n"
+                "With --from, the cluster gets the source's keys, users and settings, and its revision rises above\n"
+                "that of any earlier restore. It is safe to repeat the command after an interruption."
             ),
             formats=("simple", "json"),
         ),

@@ -1,3 +1,4 @@
+from kvorum.pb import operator_pb2 as _operator_pb2
 from kvorum.pb import rpc_pb2 as _rpc_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -13,7 +14,7 @@ class JoinStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class JoinStatus(_message.Message):
-    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "instance", "leader", "members", "removed", "still_needed", "unstarted", "lacks_second_voter")
+    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "instance", "can_restore", "staging", "leader", "members", "removed", "still_needed", "unstarted", "lacks_second_voter")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -21,6 +22,8 @@ class JoinStatus(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     AGREED_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
+    CAN_RESTORE_FIELD_NUMBER: _ClassVar[int]
+    STAGING_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
@@ -34,21 +37,25 @@ class JoinStatus(_message.Message):
     cluster_id: int
     agreed_cluster_id: int
     instance: int
+    can_restore: bool
+    staging: StagingStatus
     leader: int
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     removed: _containers.RepeatedScalarFieldContainer[int]
     still_needed: _containers.RepeatedScalarFieldContainer[int]
     unstarted: _containers.RepeatedScalarFieldContainer[int]
     lacks_second_voter: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., instance: _Optional[int] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., still_needed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ..., lacks_second_voter: _Optional[bool] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., instance: _Optional[int] = ..., can_restore: _Optional[bool] = ..., staging: _Optional[_Union[StagingStatus, _Mapping[str, object]]] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., still_needed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ..., lacks_second_voter: _Optional[bool] = ...) -> None: ...
 
 class AgreeRequest(_message.Message):
-    __slots__ = ("members", "previous_cluster_id")
+    __slots__ = ("members", "previous_cluster_id", "restore")
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_FIELD_NUMBER: _ClassVar[int]
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     previous_cluster_id: int
-    def __init__(self, members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., previous_cluster_id: _Optional[int] = ...) -> None: ...
+    restore: bytes
+    def __init__(self, members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., previous_cluster_id: _Optional[int] = ..., restore: _Optional[bytes] = ...) -> None: ...
 
 class CommitRequest(_message.Message):
     __slots__ = ("cluster_id",)
@@ -111,6 +118,62 @@ class InitResponse(_message.Message):
     cluster_id: int
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ...) -> None: ...
+
+class RestoreRequest(_message.Message):
+    __slots__ = ("plan", "cluster_id")
+    PLAN_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    plan: RestorePlan
+    cluster_id: int
+    def __init__(self, plan: _Optional[_Union[RestorePlan, _Mapping[str, object]]] = ..., cluster_id: _Optional[int] = ...) -> None: ...
+
+class RestorePlan(_message.Message):
+    __slots__ = ("sha256", "size_bytes", "min_revision", "is_replica", "record")
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MIN_REVISION_FIELD_NUMBER: _ClassVar[int]
+    IS_REPLICA_FIELD_NUMBER: _ClassVar[int]
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    sha256: bytes
+    size_bytes: int
+    min_revision: int
+    is_replica: bool
+    record: _operator_pb2.RestoreRecord
+    def __init__(self, sha256: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., min_revision: _Optional[int] = ..., is_replica: _Optional[bool] = ..., record: _Optional[_Union[_operator_pb2.RestoreRecord, _Mapping[str, object]]] = ...) -> None: ...
+
+class UploadRequest(_message.Message):
+    __slots__ = ("cluster_id", "offset", "data")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: int
+    offset: int
+    data: bytes
+    def __init__(self, cluster_id: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
+
+class RestoreResponse(_message.Message):
+    __slots__ = ("cluster_id", "received_bytes", "restored_bytes", "is_committed")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: int
+    received_bytes: int
+    restored_bytes: int
+    is_committed: bool
+    def __init__(self, cluster_id: _Optional[int] = ..., received_bytes: _Optional[int] = ..., restored_bytes: _Optional[int] = ..., is_committed: _Optional[bool] = ...) -> None: ...
+
+class StagingStatus(_message.Message):
+    __slots__ = ("received_bytes", "restored_bytes", "is_ready", "error")
+    RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    RESTORED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_READY_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    received_bytes: int
+    restored_bytes: int
+    is_ready: bool
+    error: str
+    def __init__(self, received_bytes: _Optional[int] = ..., restored_bytes: _Optional[int] = ..., is_ready: _Optional[bool] = ..., error: _Optional[str] = ...) -> None: ...
 
 class StoreCondition(_message.Message):
     __slots__ = ("auth_enabled", "damage", "corrupt", "applied_index")

@@ -424,16 +424,28 @@ class Description(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ..., busy_seconds: _Optional[float] = ..., parked_requests: _Optional[int] = ..., queued_writes: _Optional[int] = ..., origin: _Optional[_Union[Origin, _Mapping[str, object]]] = ..., cluster_settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ...) -> None: ...
 
 class Origin(_message.Message):
-    __slots__ = ("id", "ancestors", "began_empty", "bumps")
+    __slots__ = ("id", "ancestors", "began_empty", "bumps", "restore")
     ID_FIELD_NUMBER: _ClassVar[int]
     ANCESTORS_FIELD_NUMBER: _ClassVar[int]
     BEGAN_EMPTY_FIELD_NUMBER: _ClassVar[int]
     BUMPS_FIELD_NUMBER: _ClassVar[int]
+    RESTORE_FIELD_NUMBER: _ClassVar[int]
     id: int
     ancestors: _containers.RepeatedScalarFieldContainer[int]
     began_empty: bool
     bumps: _containers.RepeatedCompositeFieldContainer[RevisionBump]
-    def __init__(self, id: _Optional[int] = ..., ancestors: _Optional[_Iterable[int]] = ..., began_empty: _Optional[bool] = ..., bumps: _Optional[_Iterable[_Union[RevisionBump, _Mapping[str, object]]]] = ...) -> None: ...
+    restore: RestoreRecord
+    def __init__(self, id: _Optional[int] = ..., ancestors: _Optional[_Iterable[int]] = ..., began_empty: _Optional[bool] = ..., bumps: _Optional[_Iterable[_Union[RevisionBump, _Mapping[str, object]]]] = ..., restore: _Optional[_Union[RestoreRecord, _Mapping[str, object]]] = ...) -> None: ...
+
+class RestoreRecord(_message.Message):
+    __slots__ = ("source_id", "unix_ms", "lacked_auth")
+    SOURCE_ID_FIELD_NUMBER: _ClassVar[int]
+    UNIX_MS_FIELD_NUMBER: _ClassVar[int]
+    LACKED_AUTH_FIELD_NUMBER: _ClassVar[int]
+    source_id: bytes
+    unix_ms: int
+    lacked_auth: bool
+    def __init__(self, source_id: _Optional[bytes] = ..., unix_ms: _Optional[int] = ..., lacked_auth: _Optional[bool] = ...) -> None: ...
 
 class RevisionBump(_message.Message):
     __slots__ = ("from_revision", "to_revision", "index")

@@ -23,9 +23,10 @@ from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.apply.snapshots.etcd_wal_import import EtcdWalImport
 from kvorum.node.datadir import DataDirError
 from kvorum.node.membership import Row
+from kvorum.node.start.restored import term_of
 from kvorum.pb.etcd_log_pb2 import LogChange, LogEntry
 from kvorum.utl.files import locked
-from kvorum.utl.new_member import NewMember, make_data_dir, term_of
+from kvorum.utl.new_member import NewMember, make_data_dir
 from kvorum.utl.v2_keys import warn_of_v2_keys
 
 _CONF_CHANGE_ENTRY: Final = 1

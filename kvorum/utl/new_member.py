@@ -1,8 +1,4 @@
-"""Creates the data directory of a new cluster's member for kvorumutl's restore and migrate commands.
-
-The Raft log starts after entry 1, which stands for the bootstrap and the imported store. A member added later therefore
-receives a snapshot, not a log that lacks the imported data.
-"""
+"""Creates the data directory of a new cluster's member for kvorumutl's restore and migrate commands."""
 
 from __future__ import annotations
 
@@ -12,7 +8,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.net.resolver import Resolve
 from kvorum.base.net.urls import Url
 from kvorum.base.telemetry.log import Logger
@@ -23,19 +18,12 @@ from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import MemberIdentity, encode_bootstrap_entry, write_identity
 from kvorum.node.membership import Membership, Row
-from kvorum.node.raft.core.change import encode_conf_state
-from kvorum.node.raft.core.messages import HardState
-from kvorum.node.raft.start import METADATA
-from kvorum.node.raft.wal.disk import DiskDirectory, sync_directory_tree
-from kvorum.node.raft.wal.log import WriteAheadLog
-from kvorum.node.raft.wal.record import SnapshotRecord
+from kvorum.node.raft.wal.disk import sync_directory_tree
 from kvorum.node.start.first_start import bootstrap_identity, check_bootstrap_flags
+from kvorum.node.start.restored import BOOTSTRAP_INDEX, BOOTSTRAP_TERM, create_wal, first_term
 from kvorum.pb.operator_pb2 import CatalogEntry
 
-BOOTSTRAP_CURSOR: Final = Cursor(index=1, term=1)
-
-TERM_MARGIN: Final = 1000
-"""The source's cluster may have held elections that its data does not show."""
+BOOTSTRAP_CURSOR: Final = Cursor(index=BOOTSTRAP_INDEX, term=BOOTSTRAP_TERM)
 
 Fill = Callable[[Database, Iterable[Row], Cursor], int]
 """Fills an empty database, with these rows and this cursor in its last write; returns the revision."""
@@ -66,11 +54,6 @@ class NewMember(NamedTuple):
         return bootstrap_identity(self.name, self.cluster, self.cluster_token)
 
 
-def term_of(file: BackupDatabase) -> int:
-    """The term of the last applied entry; 0 in files from before etcd 3.5 and kvorum 0.8.0."""
-    return int.from_bytes(dict(file.rows(b"meta")).get(b"term", b"")[:8])
-
-
 def _is_unused(path: Path, allowed: Path | None = None) -> bool:
     """Whether a directory is missing or empty. It may be a mount point, and `allowed` one inside it."""
     if not path.is_dir():
@@ -90,9 +73,7 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
     wal_dir_existed = Path(member.wal_path).exists()
     try:
         datadir.prepare(member.data_dir, member.wal_dir, log)
-        revision = _create_store_and_wal(
-            member, identity, fill, log, source_term + TERM_MARGIN if source_term else BOOTSTRAP_CURSOR.term
-        )
+        revision = _create_store_and_wal(member, identity, fill, log, first_term(source_term))
         write_identity(member.data_dir, identity)
     except BaseException:
         created = [f"{member.data_dir}/member" if data_dir_existed else member.data_dir]
@@ -109,8 +90,7 @@ def make_data_dir(member: NewMember, identity: MemberIdentity, fill: Fill, log: 
 
 
 def _create_store_and_wal(member: NewMember, identity: MemberIdentity, fill: Fill, log: Logger, term: int) -> int:
-    membership = Membership()
-    members = membership.bootstrap(encode_bootstrap_entry(identity))
+    members = Membership().bootstrap(encode_bootstrap_entry(identity))
     db_path = f"{member.data_dir}/member/db"
     database = Database(db_path)
     try:
@@ -128,13 +108,6 @@ def _create_store_and_wal(member: NewMember, identity: MemberIdentity, fill: Fil
             )
     finally:
         database.close()
-    metadata = METADATA.pack(identity.member_id, identity.cluster_id)
-    snapshot = SnapshotRecord(BOOTSTRAP_CURSOR.index, BOOTSTRAP_CURSOR.term, encode_conf_state(membership.conf_state()))
-    wal_path = Path(member.wal_path)
-    with WriteAheadLog.create(DiskDirectory(wal_path), metadata, snapshot=snapshot) as wal:
-        # Entry 1 keeps its term, so that members whose sources differ in their terms still have the same log.
-        wal.append([], HardState(term, 0, BOOTSTRAP_CURSOR.index))
-        wal.sync()
-    sync_directory_tree(wal_path)
+    create_wal(Path(member.wal_path), identity, term)
     sync_directory_tree(Path(db_path))
     return revision

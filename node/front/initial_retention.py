@@ -37,7 +37,7 @@ class InitialRetention:
             return
         cluster = Description.FromString(result)
         is_new = cluster.header.revision == 1 and not cluster.entry.version and not cluster.origin.ancestors
-        if not is_new or cluster.cluster_settings.HasField("retention"):
+        if not is_new or cluster.origin.HasField("restore") or cluster.cluster_settings.HasField("retention"):
             self._on_done()
             return
         request = UpdateClusterRequest(settings=ClusterSettings(retention_seconds=self._retention_s), is_initial=True)

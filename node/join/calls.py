@@ -13,12 +13,15 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError, Code
 from kvorum.node.config import PeerTls
-from kvorum.node.join.waiting import JOIN_REQUEST, Call
+from kvorum.node.join.waiting import JOIN_REQUEST, JOIN_UPLOAD, Call
 from kvorum.node.raft.peers.channel import CONNECT_TIMEOUT_S, peer_channel
 from kvorum.pb.join_pb2 import JoinResponse, JoinStatus
 
 TIMEOUT_S: Final = CONNECT_TIMEOUT_S + 1
 """For one call. The leader calls back before it responds to a request for admission, so that gets twice as long."""
+
+UPLOAD_TIMEOUT_S: Final = 60.0
+"""A part of a snapshot gets this much longer."""
 
 MAX_REQUEST_BYTES: Final = 32 << 10
 MAX_IN_FLIGHT: Final = 32
@@ -32,12 +35,15 @@ async def send_all(calls: Iterable[Call], tls: PeerTls, context: ssl.SSLContext)
 
 async def _send(call: Call, tls: PeerTls, context: ssl.SSLContext) -> JoinResponse | JoinStatus | str:
     is_request = call.method == JOIN_REQUEST
+    upload_s = UPLOAD_TIMEOUT_S if call.method == JOIN_UPLOAD else 0
     try:
         channel = peer_channel(call.url, tls, context=context)
     except (ValueError, OSError) as error:
         return str(error)
     try:
-        reply = await channel.unary(call.method, call.request.SerializeToString(), None, TIMEOUT_S * (1 + is_request))
+        reply = await channel.unary(
+            call.method, call.request.SerializeToString(), None, TIMEOUT_S * (1 + is_request) + upload_s
+        )
         return JoinResponse.FromString(reply) if is_request else JoinStatus.FromString(reply)
     except DecodeError:
         return "the response is malformed"
@@ -63,7 +69,10 @@ class Handlers:
         self.tasks: set[asyncio.Task[None]] = set()
 
     def unary(
-        self, request_type: type[Message], serve: Callable[[Any, str | None], Awaitable[Message]]
+        self,
+        request_type: type[Message],
+        serve: Callable[[Any, str | None], Awaitable[Message]],
+        max_bytes: int = MAX_REQUEST_BYTES,
     ) -> UnaryHandler:
         """`serve` takes the request and the common name of the caller's certificate."""
 
@@ -80,7 +89,7 @@ class Handlers:
                 call.reply(response.SerializeToString())
 
         def handle(call: ServerCall, _head: Head, message: bytes) -> None:
-            if len(message) > MAX_REQUEST_BYTES or len(self.tasks) >= MAX_IN_FLIGHT:
+            if len(message) > max_bytes or len(self.tasks) >= MAX_IN_FLIGHT:
                 call.fail(Code.RESOURCE_EXHAUSTED, "kvorum: too many or too large requests for --join")
                 return
             task = asyncio.create_task(respond(call, message))

@@ -13,23 +13,18 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
 
 import orjson
 
 from kvorum.node import datadir, disk_state
 from kvorum.node.config import Config
-from kvorum.node.datadir import CANDIDATE, DISCARDED, DataDirError
+from kvorum.node.datadir import CANDIDATE, DISCARDED, NEW_WAL_BYTES, DataDirError
 from kvorum.node.disk_state import DirectoryChanged
 from kvorum.node.eligibility import DiskState, Fence
 from kvorum.node.identity import InitialMember, MemberIdentity, read_identity
 from kvorum.node.join.waiting import Candidate, KnownPeers
 from kvorum.node.raft.wal.disk import sync_directory_tree
-from kvorum.node.raft.wal.newest import find_newest
-from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, parse_segment_name
-
-NEW_WAL_BYTES: Final = 128 << 20
-"""A new WAL allocates two segments."""
+from kvorum.node.raft.wal.newest import is_wal_file
 
 
 class JoinFiles:
@@ -79,7 +74,7 @@ class JoinFiles:
             agreed = (
                 InitialMember(int(id_, 16), str(name), tuple(map(str, urls))) for id_, name, urls in fields["agreed"]
             )
-            return Candidate(int(fields["id"], 16), tuple(agreed))
+            return Candidate(int(fields["id"], 16), tuple(agreed), bytes.fromhex(fields.get("restore", "")))
         except FileNotFoundError:
             return None
         except (ValueError, KeyError, TypeError):
@@ -88,6 +83,9 @@ class JoinFiles:
     def save_candidate(self, candidate: Candidate) -> None:
         with self._writing():
             disk_state.write_candidate(self._config, *candidate)
+
+    def is_staged(self, cluster_id: int) -> bool:
+        return (datadir.staged_path(self._config.data_dir, cluster_id) / datadir.STAGED_READY).exists()
 
     def save_fence(self, fence: Fence) -> None:
         with self._writing():
@@ -165,7 +163,7 @@ class JoinFiles:
             if copy.name != name:
                 shutil.rmtree(copy)
         # The directories stay, because any of them may be a mount point or a link.
-        _move_contents(Path(config.wal_path), wal_target, _is_wal_file)
+        _move_contents(Path(config.wal_path), wal_target, is_wal_file)
         _move_contents(Path(config.db_path), target / "db")
         _move_contents(Path(config.snap_path), target / "snap")
         _move_contents(member, target, lambda name: name.startswith("fence-") or name == self._membership.name)
@@ -179,11 +177,6 @@ class JoinFiles:
         """Only directories that `discard` has named, since they are deleted."""
         parents = {self._data_dir, Path(self._config.wal_dir or self._data_dir)}
         return [path for parent in sorted(parents) for path in parent.iterdir() if datadir.is_discarded_copy(path.name)]
-
-
-def _is_wal_file(name: str) -> bool:
-    """--wal-dir may hold other files, which must not end up in a copy that is deleted later."""
-    return name == NEXT_SEGMENT_NAME or parse_segment_name(name) is not None or find_newest([name]) is not None
 
 
 def _move_contents(source: Path, target: Path, is_selected: Callable[[str], bool] = lambda _name: True) -> None:

@@ -1,6 +1,6 @@
 """The shell of a waiting member. It runs in the main process, before the supervisor starts the member's processes.
 
-The peer port serves the calls of --join. The client port serves only `cluster init`.
+The peer port serves the calls of --join. The client port serves only `cluster init`, with or without a snapshot.
 """
 
 import asyncio
@@ -21,9 +21,10 @@ from kvorum.node.config import Config
 from kvorum.node.disk_state import DirectoryChanged, describe_missing_identity, evaluate
 from kvorum.node.eligibility import NO_FINDING, VOTING, Action
 from kvorum.node.identity import MemberIdentity
-from kvorum.node.join import calls, waiting
+from kvorum.node.join import calls, restoring, waiting
 from kvorum.node.join.files import JoinFiles
 from kvorum.node.join.ports import LIMITS, WaitingPorts
+from kvorum.node.join.staging import Staging
 from kvorum.node.join.steps import StepLog
 from kvorum.node.join.waiting import (
     POLL_INTERVAL_S,
@@ -37,7 +38,17 @@ from kvorum.node.processes.supervisor import ExitStatus
 from kvorum.node.raft.peers.identity import StreamRejected, receiver_id, sender_cluster
 from kvorum.node.raft.peers.peer import ENTRIES, FORWARD, MESSAGES
 from kvorum.node.start.interrupt import interruptible
-from kvorum.pb.join_pb2 import AgreeRequest, CommitRequest, InitRequest, InitResponse, JoinStatus, JoinStatusRequest
+from kvorum.pb.join_pb2 import (
+    AgreeRequest,
+    CommitRequest,
+    InitRequest,
+    InitResponse,
+    JoinStatus,
+    JoinStatusRequest,
+    RestoreRequest,
+    RestoreResponse,
+    UploadRequest,
+)
 
 LOG_INTERVAL_S: Final = 60.0
 """A reason for waiting is logged when it is new, and again at this interval."""
@@ -112,6 +123,7 @@ class _WaitingServer:
         self._is_done = asyncio.Event()
         self._handlers = calls.Handlers(self._fail)
         self._logged_at: dict[str, float] = {}
+        self._staging = Staging(config, log)
         self._ports = WaitingPorts(config, lambda: member.reason, log)
 
     def _fail(self, error: BaseException) -> None:
@@ -119,8 +131,12 @@ class _WaitingServer:
         self._is_done.set()
 
     async def run(self, listeners: Sequence[Listener]) -> MemberIdentity:
-        init = self._handlers.unary(InitRequest, self._init)
-        self._ports.open(listeners, {methods.JOIN_INIT: init}, self._peer_server())
+        unary = {
+            methods.JOIN_INIT: self._handlers.unary(InitRequest, self._init),
+            methods.JOIN_RESTORE: self._handlers.unary(RestoreRequest, self._restore),
+            methods.JOIN_UPLOAD: self._handlers.unary(UploadRequest, self._upload, LIMITS.message_bytes),
+        }
+        self._ports.open(listeners, unary, self._peer_server())
         polling = asyncio.create_task(self._poll())
         try:
             await self._is_done.wait()
@@ -132,6 +148,7 @@ class _WaitingServer:
             self._ports.stop_accepting()
             await self._handlers.close()
             await self._ports.close()
+            await self._staging.close()
             await asyncio.wait([polling])
         if self._errors:
             raise self._errors[0]
@@ -186,7 +203,12 @@ class _WaitingServer:
             return self._member.status()
 
         async def agree(request: AgreeRequest, _caller: str | None) -> JoinStatus:
-            return self._member.agree(request)
+            return await self._with_staging(self._member.agree(request))
+
+        async def upload(request: UploadRequest, _caller: str | None) -> JoinStatus:
+            await self._staging.follow(self._member.agreed_to(request.cluster_id))
+            self._staging.write(request)
+            return await self._with_staging(self._member.status())
 
         async def commit(request: CommitRequest, _caller: str | None) -> JoinStatus:
             response = self._member.commit(request)
@@ -197,18 +219,34 @@ class _WaitingServer:
             waiting.JOIN_STATUS: self._handlers.unary(JoinStatusRequest, status),
             waiting.JOIN_AGREE: self._handlers.unary(AgreeRequest, agree),
             waiting.JOIN_COMMIT: self._handlers.unary(CommitRequest, commit),
+            waiting.JOIN_UPLOAD: self._handlers.unary(UploadRequest, upload, LIMITS.message_bytes),
             waiting.JOIN_REQUEST: self._ports.reject_call,
         }
         streams = dict.fromkeys((MESSAGES, ENTRIES, FORWARD), self._reject_peer_stream)
         return Server(unary=unary, streams=streams, limits=LIMITS)
 
+    async def _with_staging(self, status: JoinStatus) -> JoinStatus:
+        """Adds the progress of the restore to which the member has agreed, and begins or resumes that."""
+        await self._staging.follow(self._member.agreed_to(status.agreed_cluster_id))
+        status.staging.CopyFrom(self._staging.status())
+        return status
+
     async def _init(self, _request: InitRequest, caller: str | None) -> InitResponse:
+        return await self._execute_as_root(self._member.init(), caller)
+
+    async def _restore(self, request: RestoreRequest, caller: str | None) -> RestoreResponse:
+        return await self._execute_as_root(restoring.restore(self._member, request), caller)
+
+    async def _upload(self, request: UploadRequest, caller: str | None) -> RestoreResponse:
+        return await self._execute_as_root(restoring.upload(self._member, request), caller)
+
+    async def _execute_as_root(self, steps: Steps[T], caller: str | None) -> T:
         clients = self._config.client_tls
         if clients is not None and tls.requires_certificates(clients) and caller != "root":
             text = "kvorum: `cluster init` requires a client certificate with the common name root"
             raise ApiError(Status(Code.PERMISSION_DENIED, text))
         self._check_directory()
-        return await self._execute(self._member.init())
+        return await self._execute(steps)
 
     def _reject_peer_stream(self, stream: Any, head: Head) -> None:
         try:

@@ -14,12 +14,13 @@ Apart from `UnknownData`, a waiting member is in one of three states, and leaves
 has each one durably *agree* to the list of their IDs, from which the cluster ID is derived. It then tells them to
 *commit*. A candidate commits only its latest agreement, and only if it is told to or sees that cluster running. So an
 interrupted attempt either completes or is replaced as a whole, and no member creates a cluster by itself.
+`restoring.py` uses the same steps to create a cluster from a snapshot.
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 
 from kvorum.base.net.urls import parse_url
 from kvorum.errors import ApiError, Code, Status
@@ -38,6 +39,7 @@ from kvorum.pb.join_pb2 import (
     JoinResponse,
     JoinStatus,
     JoinStatusRequest,
+    RestorePlan,
 )
 from kvorum.pb.rpc_pb2 import Member
 
@@ -51,6 +53,7 @@ CALLER_POLLS: Final = 20
 JOIN_STATUS: Final = "/kvorum.Peer/JoinStatus"
 JOIN_AGREE: Final = "/kvorum.Peer/Agree"
 JOIN_COMMIT: Final = "/kvorum.Peer/Commit"
+JOIN_UPLOAD: Final = "/kvorum.Peer/Upload"
 JOIN_REQUEST: Final = "/kvorum.Peer/Join"
 """The calls on the peer port. The last returns a JoinResponse, and the others a JoinStatus."""
 
@@ -91,10 +94,12 @@ class Candidate(NamedTuple):
 
     id: int
     agreed: tuple[InitialMember, ...] = ()
+    restore: bytes = b""
+    """The serialized plan, if that cluster is to be restored from a snapshot."""
 
     @property
     def agreed_cluster_id(self) -> int:
-        return ids.cluster_id(member.id for member in self.agreed) if self.agreed else 0
+        return ids.cluster_id((member.id for member in self.agreed), self.restore) if self.agreed else 0
 
     def has_agreed_at(self, peer_urls: Iterable[str]) -> bool:
         return any(member.id == self.id and set(member.peer_urls) == set(peer_urls) for member in self.agreed)
@@ -142,6 +147,9 @@ class Disk(Protocol):
 
     def save_fence(self, fence: Fence) -> None: ...
 
+    def is_staged(self, cluster_id: int) -> bool:
+        """Whether the restored store of this cluster is ready."""
+
     def discard_obstacle(self) -> str:
         """The reason why the data cannot be discarded now, or empty."""
 
@@ -188,9 +196,9 @@ class WaitingMember:
     def status(self) -> JoinStatus:
         settings, state = self._settings, self._state
         if isinstance(state, UnknownData):
-            raise _retry(state.reason)
+            raise retryable(state.reason)
         status = JoinStatus(name=settings.name, peer_urls=settings.peer_urls, listed_urls=settings.listed_urls)
-        status.instance = self._instance
+        status.instance, status.can_restore = self._instance, True
         if isinstance(state, Candidate) and self.identity is None:
             status.id, status.agreed_cluster_id = state.id, state.agreed_cluster_id
         else:
@@ -295,9 +303,10 @@ class WaitingMember:
         if not urls_by_cluster:
             return self._unlisted_cluster() or (
                 "it has no data, and no listed member has any: run `kvorumctl cluster init` to create an empty "
-                f"cluster; if there was one, mount its volumes or restore a backup instead{failures}"
+                f"cluster; if there was one, mount its volumes or restore a backup instead, with --from{failures}"
             )
-        if any(_has_used(candidate.id, status) for status in statuses.values()):  # as with a copy of an empty disk
+        is_used = any(_has_used(candidate.id, status) for status in statuses.values())  # as by a copy of an empty disk
+        if is_used or (candidate.agreed_cluster_id in urls_by_cluster and self._lacks_staged_store(candidate)):
             self._state = self._new_candidate()
         elif candidate.agreed_cluster_id in urls_by_cluster:
             self.commit(CommitRequest(cluster_id=candidate.agreed_cluster_id))
@@ -362,103 +371,133 @@ class WaitingMember:
 
     def _candidate(self) -> Candidate:
         if self.identity is not None:
-            raise _retry("the member is starting")
+            raise retryable("the member is starting")
         if isinstance(self._state, UnknownData):
-            raise _reject(self._state.reason)
+            raise rejection(self._state.reason)
         if not isinstance(self._state, Candidate):
-            raise _reject(f"{self._settings.name} has data of cluster {self._state.identity.cluster_id:x}")
+            raise rejection(f"{self._settings.name} has data of cluster {self._state.identity.cluster_id:x}")
         return self._state
 
+    def agreed_to(self, cluster_id: int) -> Candidate:
+        """Returns this member's agreement. Raises ApiError unless it is to that cluster."""
+        candidate = self._candidate()
+        if not candidate.agreed or candidate.agreed_cluster_id != cluster_id:
+            raise rejection(f"the member has not agreed to cluster {cluster_id:x}")
+        return candidate
+
+    def _lacks_staged_store(self, candidate: Candidate) -> bool:
+        return bool(candidate.restore) and not self._disk.is_staged(candidate.agreed_cluster_id)
+
     def init(self) -> Steps[InitResponse]:
-        """Coordinates `cluster init`. It calls itself like any other member, which also checks its own address."""
+        """Coordinates `cluster init`."""
+        candidates = yield from self.query_candidates()
+        cluster, _ = yield from agree_all(candidates)
+        yield from commit_all(cluster)
+        return cluster
+
+    def query_candidates(self) -> Steps[list[JoinStatus]]:
+        """Returns the statuses of the listed members, sorted by ID. Raises ApiError unless all may create a cluster.
+
+        It calls itself like any other member, which also checks its own address.
+        """
         self._candidate()
         listed_urls, known = self._settings.listed_urls, self._settings.known
         if unlisted_urls := sorted(set(known.urls).difference(listed_urls)):
             for url, status in (yield from _query(unlisted_urls))[0].items():
                 if status.cluster_id == known.cluster_id:
-                    raise _reject(f"the member at {url} has data of cluster {status.cluster_id:x}")
+                    raise rejection(f"the member at {url} has data of cluster {status.cluster_id:x}")
         statuses, failures = yield from _query(listed_urls)
         self._check_init(statuses, failures)
-        candidates = sorted(statuses.values(), key=lambda status: status.id)
-        members = [Member(ID=status.id, name=status.name, peerURLs=status.peer_urls) for status in candidates]
-        cluster_id = ids.cluster_id(member.ID for member in members)
-        responses = yield [
-            Call(
-                status.peer_urls[0],
-                JOIN_AGREE,
-                AgreeRequest(members=members, previous_cluster_id=status.agreed_cluster_id),
-            )
-            for status in candidates
-        ]
-        for member, response in zip(members, responses, strict=True):
-            if isinstance(response, str) or (response.id, response.agreed_cluster_id) != (member.ID, cluster_id):
-                error = response if isinstance(response, str) else "another member has responded"
-                raise _retry(f"{member.name} has not agreed at {member.peerURLs[0]}: {error}")
-        responses = yield [
-            Call(member.peerURLs[0], JOIN_COMMIT, CommitRequest(cluster_id=cluster_id)) for member in members
-        ]
-        if all(isinstance(response, str) for response in responses):  # otherwise the rest will see the cluster running
-            raise _retry(f"no member has confirmed the new cluster: {responses[0]}")
-        return InitResponse(cluster_id=cluster_id, members=members)
+        return sorted(statuses.values(), key=lambda status: status.id)
 
     def _check_init(self, statuses: Statuses, failures: str) -> None:
         candidate, listed_urls = self._candidate(), self._settings.listed_urls
         for url, status in statuses.items():
             if status.cluster_id and status.cluster_id == candidate.agreed_cluster_id:
-                raise _retry("the cluster is starting")
+                raise retryable("the cluster is starting")
             if status.cluster_id:
-                raise _reject(f"the member at {url} has data of cluster {status.cluster_id:x}")
+                raise rejection(f"the member at {url} has data of cluster {status.cluster_id:x}")
             if tuple(status.listed_urls) != listed_urls:
-                raise _reject(
+                raise rejection(
                     f"the --join lists differ: {self._settings.name} has {', '.join(listed_urls)}, "
                     f"and {status.name} has {', '.join(status.listed_urls)}"
                 )
         if reason := self._unlisted_cluster():
-            raise _retry(reason)  # that member may be about to stop
+            raise retryable(reason)  # that member may be about to stop
         if failures:
-            raise _retry(f"every listed member must respond{failures}")
+            raise retryable(f"every listed member must respond{failures}")
         if candidate.id not in [status.id for status in statuses.values()]:
-            raise _reject(f"{self._settings.name} is not in its own --join list")
+            raise rejection(f"{self._settings.name} is not in its own --join list")
         if not all(status.peer_urls for status in statuses.values()):
-            raise _reject("a listed member has no peer URL")
+            raise rejection("a listed member has no peer URL")
         for what, values in (
             ("ID", [f"{status.id:x}" for status in statuses.values()]),
             ("name", [status.name for status in statuses.values()]),
             ("peer URL", [url for status in statuses.values() for url in status.peer_urls]),
         ):
             if repeated := sorted({value for value in values if values.count(value) > 1}):
-                raise _reject(f"two entries of --join lead to members with the {what} {repeated[0]}")
+                raise rejection(f"two entries of --join lead to members with the {what} {repeated[0]}")
 
     def agree(self, request: AgreeRequest) -> JoinStatus:
         candidate = self._candidate()
         if reason := self._unlisted_cluster():
-            raise _retry(reason)
+            raise retryable(reason)
         try:
+            RestorePlan.FromString(request.restore)
             members = _initial_members(request.members)
             for url in (url for member in members for url in member.peer_urls):
                 parse_url(url)
+        except DecodeError:
+            raise rejection("the proposal has an invalid plan") from None
         except ValueError as error:
-            raise _reject(f"the proposal has an invalid member: {error}") from None
+            raise rejection(f"the proposal has an invalid member: {error}") from None
         own = InitialMember(candidate.id, self._settings.name, tuple(sorted(self._settings.peer_urls)))
         distinct_ids = {member.id for member in members} - {0}
         if own not in members or not len(members) == len(distinct_ids) == len(self._settings.listed_urls):
-            raise _reject("the proposal does not match this member and its --join list")
-        if members != candidate.agreed:
+            raise rejection("the proposal does not match this member and its --join list")
+        if (members, request.restore) != (candidate.agreed, candidate.restore):
             if request.previous_cluster_id != candidate.agreed_cluster_id:
-                raise _reject("the member has agreed to another proposal meanwhile")
-            agreed = candidate._replace(agreed=members)
+                raise rejection("the member has agreed to another proposal meanwhile")
+            agreed = candidate._replace(agreed=members, restore=request.restore)
             self._disk.save_candidate(agreed)
             self._state = agreed
         return self.status()
 
     def commit(self, request: CommitRequest) -> JoinStatus:
         if self.identity is None or self.identity.cluster_id != request.cluster_id:
-            candidate = self._candidate()
-            if not candidate.agreed or candidate.agreed_cluster_id != request.cluster_id:
-                raise _reject(f"the member has not agreed to cluster {request.cluster_id:x}")
+            candidate = self.agreed_to(request.cluster_id)
+            if self._lacks_staged_store(candidate):
+                raise rejection("the member has not restored the snapshot")
             self._start(MemberIdentity(candidate.id, request.cluster_id, True, candidate.agreed))
             self._report("join.Init", "created a cluster with the listed members", request.cluster_id, candidate.id)
         return self.status()
+
+
+def agree_all(candidates: Sequence[JoinStatus], restore: bytes = b"") -> Steps[tuple[InitResponse, list[JoinStatus]]]:
+    """The first phase: has the candidates agree to a cluster. Returns that, and their new statuses."""
+    members = [Member(ID=status.id, name=status.name, peerURLs=status.peer_urls) for status in candidates]
+    cluster_id = ids.cluster_id((member.ID for member in members), restore)
+    responses = yield [
+        Call(
+            status.peer_urls[0],
+            JOIN_AGREE,
+            AgreeRequest(members=members, previous_cluster_id=status.agreed_cluster_id, restore=restore),
+        )
+        for status in candidates
+    ]
+    for member, response in zip(members, responses, strict=True):
+        if isinstance(response, str) or (response.id, response.agreed_cluster_id) != (member.ID, cluster_id):
+            error = response if isinstance(response, str) else "another member has responded"
+            raise retryable(f"{member.name} has not agreed at {member.peerURLs[0]}: {error}")
+    return InitResponse(cluster_id=cluster_id, members=members), responses
+
+
+def commit_all(cluster: InitResponse) -> Steps[None]:
+    """The second phase. One commit suffices, because the other members will see the cluster running."""
+    request = CommitRequest(cluster_id=cluster.cluster_id)
+    responses = yield [Call(member.peerURLs[0], JOIN_COMMIT, request) for member in cluster.members]
+    if all(isinstance(response, str) for response in responses):
+        raise retryable(f"no member has confirmed the new cluster: {responses[0]}")
 
 
 def _query(urls: Sequence[str]) -> Steps[tuple[Statuses, str]]:
@@ -552,9 +591,9 @@ def _initial_members(members: Iterable[Member]) -> tuple[InitialMember, ...]:
     return tuple(sorted(InitialMember(member.ID, member.name, tuple(sorted(member.peerURLs))) for member in members))
 
 
-def _reject(text: str) -> ApiError:
+def rejection(text: str) -> ApiError:
     return ApiError(Status(Code.FAILED_PRECONDITION, f"kvorum: {text}"))
 
 
-def _retry(text: str) -> ApiError:
+def retryable(text: str) -> ApiError:
     return ApiError(Status(Code.UNAVAILABLE, f"kvorum: {text}"))

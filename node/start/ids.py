@@ -18,7 +18,8 @@ def added_member_id(peer_urls: Iterable[Url], unix_s: int) -> int:
     return member_id(peer_urls, str(unix_s))
 
 
-def cluster_id(member_ids: Iterable[int]) -> int:
-    """The cluster ID: the same hash over the sorted initial member IDs, 8 big-endian bytes each."""
+def cluster_id(member_ids: Iterable[int], restore: bytes = b"") -> int:
+    """The cluster ID: the same hash over the sorted initial member IDs, 8 big-endian bytes each, and any plan of a
+    restore."""
     packed = b"".join(member.to_bytes(8, "big") for member in sorted(member_ids))
-    return int.from_bytes(sha1(packed, usedforsecurity=False).digest()[:8], "big")
+    return int.from_bytes(sha1(packed + restore, usedforsecurity=False).digest()[:8], "big")

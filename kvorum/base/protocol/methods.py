@@ -121,7 +121,9 @@ OPERATOR_ENABLE_REVOKED_NAMES: Final = _rpc("/kvorum.Operator/EnableRevokedNames
 OPERATOR_UPDATE_CLUSTER: Final = _rpc("/kvorum.Operator/UpdateCluster", forwarded=False)
 
 JOIN_INIT: Final = _rpc("/kvorum.Join/Init", forwarded=False)
-"""Only a member that waits with --join serves it."""
+JOIN_RESTORE: Final = _rpc("/kvorum.Join/Restore", forwarded=False)
+JOIN_UPLOAD: Final = _rpc("/kvorum.Join/Upload", forwarded=False)
+"""Only a member that waits with --join serves these three."""
 JOIN_RELEASE: Final = _rpc("/kvorum.Join/Release", forwarded=False)
 """MemberRemove that lets the member rejoin at its next start. Only a member with --join serves it."""
 

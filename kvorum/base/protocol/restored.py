@@ -9,6 +9,16 @@ from kvorum.pb.operator_pb2 import Attempt, CatalogEntry
 _SERVING = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
 
 
+def as_restored(before: CatalogEntry) -> CatalogEntry:
+    """Returns the entry as a restore retires it, with a record of the state that it had."""
+    entry = CatalogEntry()
+    entry.CopyFrom(before)
+    if before.state != CatalogEntry.RETIRED:
+        entry.restored.CopyFrom(CatalogEntry.Restored(state=before.state, epoch=before.epoch))
+    entry.state = CatalogEntry.RETIRED
+    return entry
+
+
 def state_before_restore(entry: CatalogEntry) -> int | None:
     """Returns RETIRED if an operator has retired the copy, and None if no restore has either.
 

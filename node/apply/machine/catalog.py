@@ -14,6 +14,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum import errors
+from kvorum.base.protocol.restored import as_restored
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Settings
 
@@ -146,11 +147,7 @@ def check_settings(settings: Settings) -> None:
 
 def retired_entry(before: CatalogEntry) -> CatalogEntry:
     """The entry after a restore or --force-new-cluster: the data may predate a cutover."""
-    entry = _next_version(before)
-    if before.state != RETIRED:
-        entry.restored.CopyFrom(CatalogEntry.Restored(state=before.state, epoch=before.epoch))
-    entry.state = RETIRED
-    return entry
+    return _next_version(as_restored(before))
 
 
 def successor_entry(imported: CatalogEntry, old: CatalogEntry) -> CatalogEntry:

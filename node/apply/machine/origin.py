@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.node.apply.mvcc.rows import META
-from kvorum.pb.operator_pb2 import Origin, RevisionBump
+from kvorum.pb.operator_pb2 import Origin, RestoreRecord, RevisionBump
 
 ROW: Final = META + b"origin"
 
@@ -18,17 +18,26 @@ MAX_ANCESTORS: Final = 64
 MAX_BUMPS: Final = 16
 
 
-def successor(before: Origin, new_id: int = 0, *, is_empty: bool = False) -> bytes:
+def successor(
+    before: Origin, new_id: int = 0, *, is_empty: bool = False, restore: RestoreRecord | None = None
+) -> bytes:
     """Returns the row that replaces `before`. A restore passes no ID, since each member restores separately."""
     ancestors = [*before.ancestors, before.id] if before.id else before.ancestors
     began_empty = before.began_empty if ancestors else is_empty
     bumps = before.bumps if new_id else ()  # a restore begins another log
-    after = Origin(id=new_id, ancestors=ancestors[-MAX_ANCESTORS:], began_empty=began_empty, bumps=bumps)
+    if new_id and before.HasField("restore"):
+        restore = before.restore
+    after = Origin(
+        id=new_id, ancestors=ancestors[-MAX_ANCESTORS:], began_empty=began_empty, bumps=bumps, restore=restore
+    )
     return after.SerializeToString()
 
 
 def with_bump(before: Origin, bump: RevisionBump) -> bytes:
     """Returns the row that also records a revision bump, from which a backup can tell whether writes were lost."""
     bumps = [*before.bumps, bump][-MAX_BUMPS:]
-    after = Origin(id=before.id, ancestors=before.ancestors, began_empty=before.began_empty, bumps=bumps)
+    restore = before.restore if before.HasField("restore") else None
+    after = Origin(
+        id=before.id, ancestors=before.ancestors, began_empty=before.began_empty, bumps=bumps, restore=restore
+    )
     return after.SerializeToString()

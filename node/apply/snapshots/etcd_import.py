@@ -23,7 +23,7 @@ from kvorum.base.etcd_files.contents import (
 )
 from kvorum.base.etcd_files.layout import FINISHED, SCHEDULED
 from kvorum.base.etcd_files.page import CorruptFile
-from kvorum.base.protocol.bumps import DEFAULT_BUMP
+from kvorum.base.protocol.bumps import DEFAULT_BUMP, bumped
 from kvorum.base.protocol.restored import awaiting_promotion
 from kvorum.node.apply.machine import catalog, origin, settings
 from kvorum.node.apply.machine.alarms import Alarms
@@ -59,7 +59,7 @@ from kvorum.node.apply.mvcc.rows import (
 )
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Identities, Origin
+from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Identities, Origin, RestoreRecord
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
 
 Row = tuple[bytes, bytes | None]
@@ -74,10 +74,11 @@ class EtcdImport:
     """An import of `file` into the empty `database`.
 
     `replica_cluster`, a cluster's ID, makes the store a replica in that cluster, without the file's leases, alarms,
-    named keyspaces and v2 tree.
+    named keyspaces and v2 tree. With `min_revision`, a bump raises each lower revision to that one instead.
     """
 
-    def __init__(self, file: Buckets, database: Database, replica_cluster: int = 0) -> None:
+    def __init__(self, file: Buckets, database: Database, replica_cluster: int = 0, min_revision: int = 0) -> None:
+        self._min_revision = min_revision
         self._replica_cluster = replica_cluster
         self._file = file
         self._database = database
@@ -85,7 +86,9 @@ class EtcdImport:
         self._revision = 1
         self._row_bytes = 0
 
-    def run(self, bump_revision: int, extra_rows: Iterable[Row], cursor: Cursor) -> int:
+    def run(
+        self, bump_revision: int, extra_rows: Iterable[Row], cursor: Cursor, record: RestoreRecord | None = None
+    ) -> int:
         """Imports the whole file and adds `extra_rows`; returns the revision.
 
         A positive `bump_revision` advances the revision by that amount and compacts all earlier ones. Raises
@@ -96,9 +99,11 @@ class EtcdImport:
         if CATALOG_CREATED in self._catalog and not self._replica_cluster:
             self._import_named(bump_revision)
         if not self._replica_cluster:
-            restore_tree(self._file.rows(V2_BUCKET), database, bump_revision)
+            restore_tree(self._file.rows(V2_BUCKET), database, bump_revision, self._min_revision)
         self._import_settings()
-        self._import(bump_revision, [*extra_rows, *self._origin_rows()], cursor)
+        if record is not None:
+            database.require_format(SETTINGS_FORMAT)
+        self._import(bump_revision, [*extra_rows, *self._origin_rows(record)], cursor)
         database.flush()
         return self._revision
 
@@ -112,25 +117,30 @@ class EtcdImport:
             self._database.require_format(SETTINGS_FORMAT)
             self._database.pending[settings.ROW] = row
 
-    def _origin_rows(self) -> list[Row]:
+    def _origin_rows(self, record: RestoreRecord | None) -> list[Row]:
         try:
-            row = origin.successor(Origin.FromString(self._catalog.get(CATALOG_ORIGIN, b"")))
+            row = origin.successor(Origin.FromString(self._catalog.get(CATALOG_ORIGIN, b"")), restore=record)
         except DecodeError as error:
             raise CorruptFile(f"the origin cannot be read: {error}") from None
         return [(origin.ROW, row)] if row else []
 
     def _import_named(self, bump_revision: int) -> None:
-        """A keyspace's promotion adds the default bump, so one that awaits it gets only the rest of a larger one."""
+        """A keyspace's promotion adds the default bump, so one that awaits it gets only the rest of a larger one.
+
+        The command that sets `min_revision` promotes the keyspaces itself, and adds only 1.
+        """
         database = self._database
         database.require_format(KEYSPACES_FORMAT)
         database.pending[CREATED] = self._catalog[CATALOG_CREATED]
         for keyspace_id in listed_ids(self._catalog):
-            part = EtcdImport(KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
+            part = EtcdImport(
+                KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id), 0, self._min_revision
+            )
             entry = part._catalog_entry()
             if entry.id != keyspace_id:
                 raise CorruptFile(f"keyspace {keyspace_id:x} has no catalog entry")
-            excess = max(0, bump_revision - DEFAULT_BUMP) if awaiting_promotion([entry]) else 0
-            part._import(excess, (), Cursor())
+            excess = bump_revision if self._min_revision else max(0, bump_revision - DEFAULT_BUMP)
+            part._import(excess if awaiting_promotion([entry]) else 0, (), Cursor())
             database.require_format(part._database.format)
             database.pending[keyspace_row(keyspace_id)] = LIVE
 
@@ -152,7 +162,7 @@ class EtcdImport:
         scheduled, finished = self._read_compaction()
         self._revision = max(self._revision, scheduled)
         if bump_revision:
-            self._revision += bump_revision
+            self._revision = bumped(self._revision, bump_revision, self._min_revision)
             if self._revision >= REVISION_END:
                 raise ValueError(f"invalid revision {self._revision}")
             scheduled = self._revision

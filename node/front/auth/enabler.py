@@ -1,6 +1,7 @@
 """--enable-auth: enables authentication before the member accepts its first client.
 
-It proposes the same log entries as `kvorumctl auth enable`, so the other members need not know the flag.
+It proposes the same log entries as `kvorumctl auth enable`, so the other members need not know the flag. A cluster
+that was restored from a source without authentication keeps it disabled, because the flag is the installer's default.
 """
 
 from collections.abc import Callable
@@ -13,6 +14,7 @@ from kvorum.errors import Status
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.auth_pb2 import UserAddOptions
+from kvorum.pb.operator_pb2 import DescribeRequest, Description
 from kvorum.pb.rpc_pb2 import AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest
 
 _STEPS: Final = (
@@ -43,6 +45,21 @@ class AuthEnabler:
             if on_ready is not None:
                 on_ready()
         elif not self._is_proposing:
+            self._is_proposing = True
+            request = DescribeRequest(immediate=True).SerializeToString()
+            self._calls.read(CallbackCall(self._on_described), Op.DESCRIBE, request, 0, INTERNAL_USER)
+
+    def _on_described(self, result: bytes | Status) -> None:
+        if isinstance(result, Status):
+            self._is_proposing = False
+        elif Description.FromString(result).origin.restore.lacked_auth:
+            self._logger.warn(
+                "ignoring --enable-auth, because the cluster was restored from a source without authentication",
+                remedy="add the user root, and run `kvorumctl auth enable`",
+            )
+            self._is_done = True
+            self.advance()
+        else:
             self._propose(0)
 
     def _propose(self, step: int) -> None:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from kvorum.node.raft.wal.errors import NO_SPACE, LogDamaged
 from kvorum.node.raft.wal.files import Directory
-from kvorum.node.raft.wal.segment import parse_segment_name
+from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, parse_segment_name
 
 _NAME: Final = re.compile(r"newest-([0-9a-f]{16}-[0-9a-f]{16})-(0|[1-9][0-9]*)")
 
@@ -51,3 +51,8 @@ def record_newest(directory: Directory, newest: NewestSegment, fsync: bool) -> N
     except OSError as error:
         if error.errno not in NO_SPACE:
             raise
+
+
+def is_wal_file(name: str) -> bool:
+    """Returns whether the file belongs to the WAL. --wal-dir may hold other files, which must stay."""
+    return name == NEXT_SEGMENT_NAME or parse_segment_name(name) is not None or find_newest([name]) is not None

@@ -9,10 +9,10 @@ import pytest
 
 from kvorum.base.runtime.exit import PermanentFailure
 from kvorum.node import datadir
-from kvorum.node.datadir import DataDirError
+from kvorum.node.datadir import NEW_WAL_BYTES, DataDirError
 from kvorum.node.identity import InitialMember, MemberIdentity, read_identity, write_identity
 from kvorum.node.join import files as files_module
-from kvorum.node.join.files import NEW_WAL_BYTES, JoinFiles
+from kvorum.node.join.files import JoinFiles
 from kvorum.node.join.server import wait_for_identity
 from kvorum.node.join.trust import trust_obstacle
 from kvorum.node.join.waiting import Candidate

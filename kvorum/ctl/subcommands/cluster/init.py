@@ -5,9 +5,10 @@ import time
 from typing import Final
 
 from kvorum import EtcdError
-from kvorum.base.cli.commands import CommandFailed, Invocation
+from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.protocol.methods import JOIN_INIT
 from kvorum.client import api
+from kvorum.ctl.cluster_commands import RESTORE_FLAGS
 from kvorum.ctl.session import Session, to_command_error
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.tls_hints import tls_hint
@@ -21,13 +22,20 @@ RETRY_S: Final = 0.2
 MIN_TIMEOUT_S: Final = 15.0
 """The member makes three rounds of calls, and each waits for an unresponsive peer for some seconds."""
 
-_TEMPORARY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
+TEMPORARY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
 
 
 def init(invocation: Invocation) -> None:
     """Only a waiting member has the method, so UNIMPLEMENTED means that the endpoint serves a cluster."""
     invocation.require_arguments(0, "cluster init takes no arguments")
     reject_keyspace(invocation.flags)
+    if "from" in invocation.flags.changed:
+        from kvorum.ctl.subcommands.cluster.restore import restore  # a large import
+
+        restore(invocation)
+        return
+    if given := [flag.name for flag in RESTORE_FLAGS if flag.name in invocation.flags.changed]:
+        raise CommandFailed(f"--{given[0]} requires --from", EXIT_BAD_ARGUMENTS)
     session = Session(invocation)
     client = session.unauthenticated_client  # no user exists yet
     deadline = time.monotonic() + invocation.flags["wait"] / 1e9
@@ -39,7 +47,7 @@ def init(invocation: Invocation) -> None:
         except EtcdError as error:
             if error.code == Code.UNIMPLEMENTED:
                 break
-            if error.code not in _TEMPORARY:
+            if error.code not in TEMPORARY:
                 raise CommandFailed(error.message) from None
             if time.monotonic() >= deadline:
                 failure = to_command_error(error)

@@ -265,7 +265,7 @@ async def export(session: Session, backup: Backup) -> None:
         backup.on_read = progress.advance
         async with replay as moments:
             is_replaced = path.exists()
-            size = await _write_interruptibly(path, moments, is_cluster, progress)
+            size = await write_interruptibly(path, moments, is_cluster, progress)
     lines = [f"Exported {keyspace_label(moment.timeline.name)}: {moment.explanation}\n" for moment in moments]
     keyspaces = [
         {
@@ -294,7 +294,7 @@ async def export(session: Session, backup: Backup) -> None:
     _show(session, "".join(lines), fields)
 
 
-async def _write_interruptibly(path: Path, moments: Sequence[Moment], is_cluster: bool, progress: ProgressBar) -> int:
+async def write_interruptibly(path: Path, moments: Sequence[Moment], is_cluster: bool, progress: ProgressBar) -> int:
     """Writes the snapshot in a thread, and returns its size. A signal stops it and removes the partial file."""
     signals: list[None] = []
 

@@ -95,7 +95,7 @@ def _warn_without_retention(context: OperatorContext, entry: CatalogEntry) -> No
     has_retention = entry.settings.retention_seconds or entry.settings.retention_revisions
     if not has_retention and "auto-compaction-retention" not in context.flags.changed:
         context.host.log(
-            "Warning: the keyspace is not compacted automatically, whatever the cluster's retention. Unless its clients "
+            "Warning: the keyspace is not compacted automatically, whatever the cluster retains. Unless its clients "
             "compact, its history grows until writes fail (NOSPACE): run "
             f"`kvorumctl keyspace update {entry.name} --auto-compaction-retention=1h`."
         )
