@@ -57,7 +57,7 @@ def require_replica(entry: CatalogEntry) -> None:
     if entry.state != CatalogEntry.REPLICA:
         raise WrongRole(
             f"the cluster at --endpoints is {state_name(entry)}, not a replica: "
-            "seed one with `kvorumutl snapshot restore --replica`"
+            "seed one with `kvorumctl cluster init --from=SNAPSHOT --replica`"
         )
     if entry.progress.error:
         raise Diverged(entry.progress.error)
