@@ -12,9 +12,7 @@ RESTORE_FLAGS: Final = (
     TO_REVISION,
     KEY_FILE,
     switch("replica", "Create a standby, which keeps the source's revisions, for `kvorumctl replica follow`."),
-    switch(
-        "keep-revision", "Keep the revision and history; safe only if nothing was written after the source."
-    ),
+    switch("keep-revision", "Keep the revision and history; safe only if nothing was written after the source."),
     switch("activate", "Activate the restored keyspaces; otherwise they stay retired.", True),
     switch("keep-leases", "Keep the leases of the activated keyspaces, at the risk that two clients hold one lock."),
     switch("skip-hash-check", "Accept a snapshot without a checksum, such as a copy from etcd's data directory."),

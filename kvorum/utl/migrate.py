@@ -22,8 +22,8 @@ from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
 from kvorum.node.apply.snapshots.etcd_wal_import import EtcdWalImport
 from kvorum.node.datadir import DataDirError
+from kvorum.node.join.restored import term_of
 from kvorum.node.membership import Row
-from kvorum.node.start.restored import term_of
 from kvorum.pb.etcd_log_pb2 import LogChange, LogEntry
 from kvorum.utl.files import locked
 from kvorum.utl.new_member import NewMember, make_data_dir

@@ -17,10 +17,10 @@ from kvorum.node.apply.machine.named import stored_ids
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.datadir import DataDirError
 from kvorum.node.identity import MemberIdentity, encode_bootstrap_entry, write_identity
+from kvorum.node.join.restored import BOOTSTRAP_INDEX, BOOTSTRAP_TERM, create_wal, first_term
 from kvorum.node.membership import Membership, Row
 from kvorum.node.raft.wal.disk import sync_directory_tree
 from kvorum.node.start.first_start import bootstrap_identity, check_bootstrap_flags
-from kvorum.node.start.restored import BOOTSTRAP_INDEX, BOOTSTRAP_TERM, create_wal, first_term
 from kvorum.pb.operator_pb2 import CatalogEntry
 
 BOOTSTRAP_CURSOR: Final = Cursor(index=BOOTSTRAP_INDEX, term=BOOTSTRAP_TERM)

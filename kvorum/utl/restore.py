@@ -12,7 +12,7 @@ from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.net.resolver import Resolve
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
-from kvorum.node.start.restored import term_of
+from kvorum.node.join.restored import term_of
 from kvorum.utl.new_member import NewMember, make_data_dir
 
 

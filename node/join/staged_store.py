@@ -13,10 +13,10 @@ from kvorum.base.protocol.bumps import DEFAULT_BUMP
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
+from kvorum.node.join.restored import BOOTSTRAP_INDEX, BOOTSTRAP_TERM, first_term, term_of
 from kvorum.node.join.staging import PROGRESS, SNAPSHOT
 from kvorum.node.membership import Membership
 from kvorum.node.raft.wal.disk import sync_directory_tree
-from kvorum.node.start.restored import BOOTSTRAP_INDEX, BOOTSTRAP_TERM, first_term, term_of
 from kvorum.pb.join_pb2 import RestorePlan
 
 REPORT_BYTES: Final = 1 << 20

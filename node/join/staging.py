@@ -5,7 +5,7 @@ member/restore/CLUSTER_ID/progress  The number of bytes that the import has read
 member/restore/CLUSTER_ID/db        The store.
 member/restore/CLUSTER_ID/ready     The store is durable. The file has the Raft term at which the cluster starts.
 
-`kvorum.node.start.restored` installs the store after the commit.
+`kvorum.node.join.restored` installs the store after the commit.
 """
 
 import asyncio

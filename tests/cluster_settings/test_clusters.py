@@ -10,7 +10,7 @@ from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.replicas import replica_command, running_replica
 from tests import commands
-from tests.cluster_settings.test_one_member import VALUE, describe, fill_until_no_space
+from tests.cluster_settings.calls import VALUE, describe, fill_until_no_space
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.tools.backup.live import following, offline, wait_for_revision
 from tests.kvorum.utl.commands import restore

@@ -5,12 +5,12 @@ from contextlib import closing
 
 import pytest
 
-from kvorum import EtcdError
 from kvorum.client import api
-from kvorum.pb.operator_pb2 import ClusterSettings, DescribeRequest, Settings
+from kvorum.pb.operator_pb2 import ClusterSettings, Settings
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType
 from loadtest.harness.launcher import Kind, Server
 from tests.calls import Api
+from tests.cluster_settings.calls import VALUE, describe, fill_until_no_space
 from tests.keyspaces import create_keyspace
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.utl.commands import restore, save
@@ -18,25 +18,6 @@ from tests.servers import start_in_process, start_kvorum
 from tests.waiting import wait_for
 
 pytestmark = pytest.mark.live
-
-VALUE = bytes(200_000)
-
-
-def describe(member):
-    with Api(member.address) as calls:
-        return calls(DescribeRequest())
-
-
-def fill_until_no_space(db):
-    def is_rejected():
-        try:
-            db.put("k", VALUE)
-        except EtcdError as error:
-            assert "space exceeded" in error.message
-            return True
-        return False
-
-    wait_for(is_rejected)
 
 
 def raise_alarm(member, member_id):

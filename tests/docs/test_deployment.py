@@ -73,7 +73,7 @@ def by_hand(script, network):
         flags = f"{match[2]} --listen-addr={network}1:23790" if role.name == "gateway" else match[2]
         given, metrics = {"address": f"{network}10"} | read_flags(role, flags.split()), defaults.METRICS[role][0]
         added = {metrics: defaults.for_role(role, Unit("", {}), given, 0)[metrics]}
-        added |= new_cluster.DEFAULTS if role.name == "member" else {}
+        added |= {"enable-auth": "true", **new_cluster.INITIAL_RETENTION} if role.name == "member" else {}
         return f"{PROGRAMS[role.name]} {flags} {' '.join(to_words(added))} 2>> {role.name}.log &"
 
     script = re.sub(r"(?m)^scp .*\n|^ssh \S+ |kvorum-\*/bin/|/var/lib/", "", script)

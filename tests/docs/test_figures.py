@@ -50,7 +50,7 @@ LIMITS = {
     "member, proxy: duration of a TLS handshake": acceptor.HANDSHAKE_TIMEOUT_S,
     "member, proxy: stall of a client within a large response": bodies.MAX_STALL_S,
     "member, proxy: stall of a client in the last output of a closing or timed-out connection": linger.STALL_S,
-    "member: storage quota, `--quota-backend-bytes`": build.DEFAULT_QUOTA_BYTES,
+    "member: storage quota, `cluster update --quota` or `--quota-backend-bytes`": build.DEFAULT_QUOTA_BYTES,
     "member: writes in flight, per front": proposals.MAX_PROPOSALS,
     "member: reads in flight, per front": reads.MAX_READS,
     "member: snapshots in flight, per front": snapshots.MAX_SNAPSHOTS,

@@ -145,7 +145,7 @@ class ClusterFollower:
         else:
             self._host.log(
                 f"The default keyspace is not replicated, because the target's is {state_name(target.default.entry)}. "
-                "To include it, seed the target with `kvorumutl snapshot restore --replica`"
+                "To include it, seed the target with `kvorumctl cluster init --from=SNAPSHOT --replica`"
             )
         # The keyspaces with unreplicated writes start first.
         for name in sorted({*source.names, *target.names}, key=self._is_caught_up):

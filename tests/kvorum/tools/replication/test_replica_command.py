@@ -26,7 +26,7 @@ SNAPSHOT = ["Saving a snapshot of N MB", "Importing the snapshot"]
 STANDBY_START = [
     "Following 1 named keyspaces of cluster 1",
     "The default keyspace is not replicated, because the target's is active. "
-    "To include it, seed the target with `kvorumutl snapshot restore --replica`",
+    "To include it, seed the target with `kvorumctl cluster init --from=SNAPSHOT --replica`",
 ]
 STANDBY_DELETED = "a: Deleted the replica N, whose source was deleted, moved or replaced"
 KEPT = "The replica is kept: delete it, or pass --reseed to replace it"

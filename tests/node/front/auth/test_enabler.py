@@ -9,15 +9,20 @@ from kvorum import Client, EtcdError, errors
 from kvorum.node.flags import Start, parse
 from kvorum.node.front.auth.enabler import AuthEnabler
 from kvorum.node.links.requests import Op
+from kvorum.pb.operator_pb2 import Description, Origin, RestoreRecord
 from tests.node.join.machines import machines
 from tests.waiting import wait_for
 
 
 class Front:
-    def __init__(self, rejection=None):
+    def __init__(self, rejection=None, restore=None):
+        self.description = Description(origin=Origin(restore=restore))
         self.auth_enabled, self.rejection, self.pending, self.listen = False, rejection, [], Mock()
         self.enabler = AuthEnabler(self, Mock(), self.listen)
         self.enabler.advance()
+
+    def read(self, call, *_request):
+        call.reply(self.description.SerializeToString())
 
     def propose(self, call, op, _body, _user):
         self.pending.append((call, op))
@@ -50,6 +55,14 @@ def test_inactive_keyspace_admits_the_operator_and_gets_authentication_after_its
     assert (front.listen.call_count, front.pending) == (1, [])
     front.rejection = None
     assert front.respond() == Op.USER_ADD
+
+
+@pytest.mark.parametrize("rejection", [None, errors.IS_REPLICA])
+def test_cluster_restored_without_authentication_keeps_it_disabled(rejection):
+    front = Front(rejection, RestoreRecord(lacked_auth=True))
+    front.rejection = None
+    front.enabler.advance()
+    assert (front.listen.call_count, front.pending) == (1, [])
 
 
 @pytest.mark.parametrize("flags", [[], ["--client-cert-auth"]])
