@@ -21,6 +21,7 @@ NOT_IN_THE_FILE = {
     "config-file",
     "version",
     "front-workers",
+    "initial-retention",
     "link-transport",
     "memory-limit",
     "audit-log-path",

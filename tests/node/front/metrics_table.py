@@ -187,6 +187,7 @@ KVORUM_SERIES: Final = {
     *("kvorum_keyspace_condition", "kvorum_keyspaces_in_condition"),
     *("kvorum_client_certificate_expiry_connections", "kvorum_client_untrusted_connections", "kvorum_revoked_names"),
     "kvorum_backup_silence_seconds",
+    *("kvorum_cluster_setting", "kvorum_member_setting", "kvorum_disk_full"),
     "kvorum_gc_collected_objects_total",
     "kvorum_log_dropped_lines_total",
     "kvorum_process_up",
