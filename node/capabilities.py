@@ -80,6 +80,9 @@ class Release(NamedTuple):
 
 THIS_RELEASE: Final = Release(__version__, frozenset(capability.name for capability in CAPABILITIES))
 
+ENABLES_AUTH: Final = "flag-enable-auth"
+"""A member with --enable-auth publishes this beside its capabilities, so that a cutover can check all members."""
+
 _SEPARATOR: Final = "+kvorum-"
 
 

@@ -15,6 +15,7 @@ from kvorum.base.protocol import methods
 from kvorum.base.telemetry.series import MetricValues, add_metric_values
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.wire.admission.pool import MemoryPool
+from kvorum.node.capabilities import ENABLES_AUTH, THIS_RELEASE
 from kvorum.node.flags.gates import PRIORITY_REQUEST
 from kvorum.node.front.auth.enabler import AuthEnabler
 from kvorum.node.front.auth.passwords import PasswordQueue
@@ -186,7 +187,12 @@ class Front:
             cluster_id=f"{child.cluster_id:x}",
         )
         own = attributes if child.index == 0 else None
-        return Publisher(self.member, self.member.calls, own, on_published=log, on_ready=self._on_joined)
+        release = THIS_RELEASE
+        if child.config.enable_auth:
+            release = release._replace(capabilities=release.capabilities | {ENABLES_AUTH})
+        return Publisher(
+            self.member, self.member.calls, own, release=release, on_published=log, on_ready=self._on_joined
+        )
 
     def on_data(self, frames: Sequence[Frame]) -> None:
         """Handles replies and watch deliveries, then flushes each connection once."""

@@ -10,7 +10,7 @@ from dataclasses import KW_ONLY, dataclass
 
 from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Status
-from kvorum.node.capabilities import JOIN, published_version
+from kvorum.node.capabilities import JOIN, THIS_RELEASE, Release, published_version
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Member
 from kvorum.node.links.requests import Op
@@ -26,6 +26,7 @@ class Publisher:
     calls: KeyspaceCalls
     attributes: Publish | None
     _: KW_ONLY
+    release: Release = THIS_RELEASE
     on_published: Callable[[], None]
     on_ready: Callable[[], None]
 
@@ -60,7 +61,7 @@ class Publisher:
             self._publishing = True
             request = Publish()
             request.CopyFrom(self.attributes)
-            request.version = published_version(request.version)
+            request.version = published_version(request.version, self.release)
             self.calls.propose(CallbackCall(self._on_publish), Op.PUBLISH, request.SerializeToString())
         member = self.member
         if self._published and member.cluster_version and member.leader:

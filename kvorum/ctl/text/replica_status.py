@@ -72,6 +72,7 @@ def cluster_promotion_warning(replicas: Sequence[Description], bump_revision: in
 
     progresses = [copy.entry.progress for copy in replicas]
     points = [f"{len(replicas)} replicas become active, and writes that they lack are lost: {names(lambda _: True)}."]
+    points += _auth_points(replicas)
     if times := [progress.caught_up_ms for progress in progresses if progress.caught_up_ms]:
         points.append(f"They have all writes up to {_format_time(min(times))}.")
     if len(sources := {f"{one.source_cluster_id:x}" for one in progresses if one.source_cluster_id}) > 1:
@@ -90,6 +91,13 @@ def cluster_promotion_warning(replicas: Sequence[Description], bump_revision: in
         "Two clusters will accept writes, unless the other one is stopped or cut off from all clients.",
     ]
     return "A forced promotion has these effects:\n" + "\n".join(f"- {point}" for point in points)
+
+
+def _auth_points(copies: Sequence[Description]) -> list[str]:
+    names = ", ".join(name for copy in copies for name in copy.members_enabling_auth)
+    return (
+        [f"--enable-auth of {names} enables authentication, which locks out clients without a user."] if names else []
+    )
 
 
 def forced_promotion_warning(
@@ -114,6 +122,7 @@ def forced_promotion_warning(
                 "The source's v2 keys, and its named keyspaces without a replica here, stay at the source. "
                 "This cluster grants v2 locks that are held there."
             )
+    points += _auth_points([description])
     if description.v2.nodes:
         points.append(
             f"This cluster starts to serve its own {_format_v2_count(description)}, which may be out of date."

@@ -80,6 +80,16 @@ def require_capacity(source: Description, replica: Description) -> None:
         raise ReplicationError(f"the replica has a {AlarmType.Name(replica.alarms[0].alarm)} alarm")
 
 
+def require_same_access(source: Description, replica: Description) -> None:
+    """Raises if the promotion would enable authentication, which would lock the source's clients out."""
+    if replica.members_enabling_auth and not source.users.enabled:
+        raise ReplicationError(
+            f"the source has no authentication, but --enable-auth of {', '.join(replica.members_enabling_auth)} would "
+            "enable it at the promotion, and lock the clients out: on each, run "
+            "`kvorum install member --enable-auth=false --skip-lock`, or remove that flag and restart the member"
+        )
+
+
 def _future_quota(source: Description, replica: Description) -> int:
     """Returns the replica's quota, or that of the source's cluster if replication is about to raise it to that.
 

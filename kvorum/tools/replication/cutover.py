@@ -29,7 +29,13 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Changes, Description
 from kvorum.pb.rpc_pb2 import AlarmType
-from kvorum.tools.replication.checks import CheckedPair, check_pair, require_capacity, require_replica
+from kvorum.tools.replication.checks import (
+    CheckedPair,
+    check_pair,
+    require_capacity,
+    require_replica,
+    require_same_access,
+)
 from kvorum.tools.replication.claim import CUTOVER, Claim, already_running, is_replicator_alive
 from kvorum.tools.replication.leftovers import LeftoverChecker
 from kvorum.tools.replication.pipeline import Pipeline
@@ -175,6 +181,7 @@ class Cutover:
     async def _check_source(self, source: Source, pair: CheckedPair) -> list[str]:
         """Raises unless the source can be frozen and replaced. Returns the endpoints to stop, which only etcd has."""
         _require_unfrozen(source, pair.source)
+        require_same_access(pair.source, pair.replica)
         if self._options.leftovers is not None:
             await self._options.leftovers.check(source, pair.source, pair.replica)
         source_header, replica_header = pair.source.header, pair.replica.header

@@ -12,7 +12,7 @@ from kvorum.node.apply.machine.context import ExecutionContext, Handlers
 from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, SETTINGS_FORMAT, V2_FORMAT
-from kvorum.node.capabilities import ORIGIN, PARKING, V2_STATES, VALUE_POINTERS, Capability, release_of
+from kvorum.node.capabilities import ENABLES_AUTH, ORIGIN, PARKING, V2_STATES, VALUE_POINTERS, Capability, release_of
 from kvorum.node.links.requests import (
     Op,
 )
@@ -99,6 +99,14 @@ class ClusterState:
 
     def read_origin(self) -> Origin:
         return Origin.FromString(self._store.database.get(origin.ROW) or b"")
+
+    def members_enabling_auth(self) -> list[str]:
+        """Returns the names of the members that would enable authentication if the default keyspace became active."""
+        default = self._keyspaces.default
+        if default.replica.rejection is None or default.users.enabled or self.read_origin().restore.lacked_auth:
+            return []
+        releases = [(member, release_of(self.membership.version_of(member.ID))) for member in self.membership.members()]
+        return sorted(member.name for member, release in releases if release and ENABLES_AUTH in release.capabilities)
 
     def _bump_revision(self, body: bytes) -> bytes:
         """Skips the revisions and v2 indexes that lost writes may have had, and compacts, so that watchers list again.

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description, Settings
 from kvorum.tools.replication import recovery
-from kvorum.tools.replication.checks import check_pair, require_source
+from kvorum.tools.replication.checks import check_pair, require_same_access, require_source
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
 from kvorum.tools.replication.leftovers import Leftover, LeftoverChecker, stranded_keyspaces
 from kvorum.tools.replication.move import Move
@@ -150,6 +150,8 @@ class ClusterCutover:
             if source.default.entry.state == CatalogEntry.REPLICA:
                 require_source(source.default.entry)
             raise ReplicationError("the target has no replica of this source: run `replica follow --all-keyspaces`")
+        if DEFAULT in pairs:
+            require_same_access(source.default, target.default)
         await self._check(source, target, pairs, stranded)
         for origin in stranded:
             results.add(Result.of(origin, LEFT_BEHIND))

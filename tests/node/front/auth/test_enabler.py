@@ -10,8 +10,10 @@ from kvorum.node.flags import Start, parse
 from kvorum.node.front.auth.enabler import AuthEnabler
 from kvorum.node.links.requests import Op
 from kvorum.pb.operator_pb2 import Description, Origin, RestoreRecord
-from tests.node.join.machines import machines
-from tests.waiting import wait_for
+from tests.kvorum.utl.commands import save
+from tests.node.join.machines import machines, restore
+from tests.servers import start_kvorum
+from tests.waiting import DEADLINE_S, wait_for
 
 
 class Front:
@@ -87,3 +89,25 @@ def test_new_cluster_denies_the_first_request_of_a_client_without_permissions(tm
         for attempt in attempts:
             attempt.result()
         assert cluster.client.auth_enabled() and cluster.client.count(prefix="key") == 0
+
+
+@pytest.mark.live
+@pytest.mark.full
+@pytest.mark.parametrize("scope", ["", "--all-keyspaces"])
+def test_cutover_that_would_enable_authentication_is_rejected_before_the_freeze(tmp_path, scope):
+    with start_kvorum() as source, source.client() as db, machines(tmp_path, 1, {"enable-auth": "true"}) as standby:
+        (member,) = standby.members
+        db.put("k", "v")
+        restore(member, save(source.address, tmp_path / "seed.db"), "--replica")
+        member.launch()
+        cutover = f"replica cutover --source=http://{source.address} --freeze-timeout=30s {scope}"
+        for flags in ("--dry-run", ""):
+            assert f"--enable-auth of {member.name} would enable it" in standby.ctl(f"{cutover} {flags}", status=1)
+        assert "locks out clients" in standby.ctl(f"replica promote --force {scope}", status=1)
+        db.put("k", "still active")
+        member.stop()
+        member.flags["enable-auth"] = "false"
+        member.launch()
+        standby.ctl(cutover)
+        with Client(member.endpoint, tls=standby.issue("app"), timeout=DEADLINE_S) as app:
+            assert app.get("k").value == b"still active"
