@@ -11,6 +11,7 @@ from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.wire.tls.pem import load_leaf
 from kvorum.install import ports
 from kvorum.install.interfaces import Mistake, Values
+from kvorum.install.layout import PROXY
 from kvorum.node.config import Config
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.credentials import Credential
@@ -69,13 +70,25 @@ def proxy_mistakes(config: ProxyConfig, set_flags: Collection[str]) -> list[Mist
     if not host or _is_valid_for(config.listen_tls.cert_file, host):
         return []
     flag = "cert-file" if "cert-file" in set_flags else "credentials"
+    flags = ["address", "advertise-client-url"]
+    if flag == "cert-file" or not _installed_credentials_lack(host):
+        flags.append(flag)
     return [
         Mistake(
-            (flag, "address", "advertise-client-url"),
+            tuple(flags),
             f"--{flag} is not valid for {host}, so this proxy's clients would reject it",
             f"Give it a certificate for {host}. If clients use another name, set that in --advertise-client-url.",
         )
     ]
+
+
+def _installed_credentials_lack(host: str) -> bool:
+    """Whether the proxy has got by without this host so far, as behind gateways. A renewal is then no new mistake."""
+    installed = Path(PROXY.files_dir, "credentials", "proxy.pem")
+    try:
+        return not _is_valid_for(str(installed), host)
+    except (OSError, ValueError):  # It has none, or damaged ones.
+        return False
 
 
 def _is_valid_for(cert_file: str, host: str) -> bool:

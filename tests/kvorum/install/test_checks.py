@@ -6,6 +6,7 @@ import threading
 import time
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 
 import certifi
 import pytest
@@ -13,8 +14,9 @@ import pytest
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net import cluster_secret
 from kvorum.base.net.cluster_secret import ClusterSecret
-from kvorum.install import checks, member_file, ports
+from kvorum.install import checks, layout, member_file, own_host, ports, server_file
 from kvorum.install.layout import BACKUP, GATEWAY, PROXY
+from kvorum.proxy.server import command as proxy_command
 
 
 @pytest.mark.parametrize(
@@ -170,3 +172,18 @@ def test_certificate_of_another_host_is_a_mistake(host, is_mistake, issue):
     assert not checks.check_server(PROXY, flags | {"advertise-client-url": f"{host}:1"}, {}, []).mistakes
     found = check_member(join="127.0.0.1,127.0.0.3", peer_cert_file=pem, peer_key_file=pem, cert_file=pem, key_file=pem)
     assert bool(found.mistakes) == any("advertised host" in text for text in found.warnings) == is_mistake
+
+
+@pytest.mark.parametrize(("installed", "is_new"), [(None, True), ("127.0.0.1", True), ("127.0.0.2", False)])
+def test_credentials_without_the_proxys_host_are_a_new_mistake_unless_the_installed_ones_lack_it_too(
+    installed, is_new, issue, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(layout, "ETC", str(tmp_path))
+    if installed:
+        (tmp_path / "proxy/credentials").mkdir(parents=True)
+        Path(issue(installed)).rename(tmp_path / "proxy/credentials/proxy.pem")
+    pem = issue("127.0.0.2")
+    words = ["--address=127.0.0.1", f"--cert-file={pem}", f"--key-file={pem}"]
+    config = proxy_command.read_config(server_file.parse_words(PROXY, words))
+    (mistake,) = own_host.proxy_mistakes(config, {"address", "credentials"})
+    assert ("credentials" in mistake.flags) == is_new
