@@ -43,9 +43,9 @@ CLIENT: Final = Command(
         ),
         Command(
             "show",
-            "Show the connections at an address, with their watches and leases.",
+            "Show the connections at an address or of a name, with their watches and leases.",
             f"{_CLIENTS}:show",
-            "ADDRESS",
+            "ADDRESS|NAME",
             formats=("simple", "json"),
         ),
     ),

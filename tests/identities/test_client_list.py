@@ -59,6 +59,8 @@ def test_list_finds_the_watchers_of_a_key_and_their_lag_at_members_and_proxies(s
         (shown,) = [client for client in same_address if client["server"] == clients[0]["server"]]
         assert [(watch["key"], watch["range_end"]) for watch in shown["watch_details"]] == [("/config/", "/config0")]
         assert shown["watch_details"][0]["lag_revisions"] >= clients[0]["lag_revisions"]
+        (by_name,) = site.json("client show agent-3")["clients"]
+        assert [watch["key"] for watch in by_name["watch_details"]] == ["/agents/agent-3/"]
 
 
 def test_list_shows_an_unanswered_ping_only_for_watchers_that_do_not_read_also_behind_a_gateway(site, monkeypatch):

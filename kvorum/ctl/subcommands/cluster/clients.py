@@ -59,7 +59,7 @@ def list_clients(invocation: Invocation) -> int:
 
 
 def show(invocation: Invocation) -> int:
-    (address,) = invocation.require_arguments(1, "client show needs one argument: ADDRESS, as in `client list`")
+    (address,) = invocation.require_arguments(1, "client show needs one argument: ADDRESS or NAME, as in `client list`")
     session = Session(invocation)
     session.check_format()
     query = ClientQuery(
@@ -71,16 +71,20 @@ def show(invocation: Invocation) -> int:
         with_proxies=re.fullmatch(r"([^:]*|\[.*\]):\d+", address) is not None,  # a host may also run a proxy
     )
     result = asyncio.run(query_clients(session, query))
+    if not result["clients"]:  # A name may look like an address, so only the lack of a match tells them apart.
+        query.ClearField("address")
+        query.user = address
+        result = asyncio.run(query_clients(session, query))
     if session.format == "json":
         session.write(json.dumps(result) + "\n")
     else:
         session.write("\n".join(_format_details(session, client) for client in result["clients"]))
         if len(result["clients"]) < result["matches"]:
-            session.write(f"\nShowing {len(result['clients'])} of {result['matches']} connections: add the port.\n")
+            session.write(f"\nShowing {len(result['clients'])} of {result['matches']} connections: give HOST:PORT.\n")
     status = _report_unreachable(session, result)
     if not result["clients"]:
         selected = f' of keyspace "{session.keyspace}"' if session.keyspace else ""
-        raise CommandFailed(f"no client{selected} is connected from {address}")
+        raise CommandFailed(f"no client{selected} is connected from {address}, or has that name")
     return status
 
 
