@@ -83,7 +83,7 @@ class Importer(NamedTuple):
         """
         owners = {
             key: copy.entry.name
-            for copy in (await self.target.catalog()).keyspaces
+            for copy in (await self.target.catalog(tombstones=True)).keyspaces
             if copy.entry.name != self.name
             for identity in identities_of(copy.entry.settings)
             for key in identity.index_keys()

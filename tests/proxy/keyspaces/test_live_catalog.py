@@ -245,6 +245,7 @@ def test_identities_move_with_the_keyspace_and_a_conflict_is_reported(deployment
                     deployment.run(0, "move", "mover", "--freeze-timeout=30s", to=1)
                     db.put("k", "moved")
                     assert next(changes).events[0].value == b"moved"
+            deployment.run(0, "delete", "mover", "--yes")  # its tombstone would prevent the conflict
             deployment.run(0, "create", "rival", "--common-name=mover")
             wait_until(lambda: "several clusters claim" in get(probe), "the conflict")
             conflict = 'kvorum_grpc_proxy_identity_conflicts{keyspace="rival"} 1'
@@ -257,7 +258,8 @@ def test_identities_move_with_the_keyspace_and_a_conflict_is_reported(deployment
         [line["request"] for line in cluster.members[0].log_records("operator request") if line["keyspace"] == "mover"]
         for cluster in deployment.clusters
     ]
-    assert requests[0] == ["create", "snapshot", "move out", "retire", "delete"]
+    tombstone = ["import", "retire"]
+    assert requests[0] == ["create", "snapshot", "move out", "retire", *tombstone, "delete", "delete"]
     assert (requests[1][0], requests[1][-1]) == ("import", "move in")
 
 

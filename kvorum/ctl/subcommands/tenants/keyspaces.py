@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import re
 import shlex
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -32,12 +33,14 @@ from kvorum.tools.replication.move import Move
 from kvorum.tools.replication.settings import update_settings
 from kvorum.tools.replication.standby.switch import with_shared_progress
 from kvorum.tools.source.catalog import SERVING, CatalogClient, NameTaken
-from kvorum.tools.source.interfaces import Fenced, KeyspacesUnsupported
+from kvorum.tools.source.interfaces import Fenced, KeyspacesUnsupported, ReplicationError
 from kvorum.tools.source.operator_client import state_name
 from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 
 MAX_EDIT_ATTEMPTS: Final = 100
 EDIT_BACKOFF_S: Final = 0.02
+
+_Body = Callable[[OperatorContext], Coroutine[Any, Any, None]]
 
 _COLUMNS: Final = ("name", "state", "epoch", "revision", "keys", "size", "quota", "alarms", "id")
 
@@ -107,7 +110,24 @@ async def _has_moved(context: OperatorContext, name: str) -> bool:
     return bool(copies) and all(is_tombstone(copy.entry) for copy in copies)
 
 
+def _explaining_tombstones(body: _Body) -> _Body:
+    """A member names the keyspace that has an identity, but `keyspace list` does not show one that has moved."""
+
+    async def run(context: OperatorContext) -> None:
+        try:
+            await body(context)
+        except ReplicationError as error:
+            owner = re.search(r'kvorum: keyspace "(.+?)" has the ', str(error))
+            if owner is None or not await _has_moved(context, owner[1]):
+                raise
+            hint = f"It has moved away. If it no longer uses that, run `kvorumctl keyspace delete {owner[1]}` here."
+            raise CommandFailed(str(error), hint=hint) from None
+
+    return run
+
+
 @operator_command
+@_explaining_tombstones
 async def create(context: OperatorContext) -> None:
     name, settings = _name_argument(context), settings_from_flags(context)
     try:
@@ -176,6 +196,7 @@ async def edit_settings(context: OperatorContext, entry: CatalogEntry, edit: Cal
 
 
 @operator_command
+@_explaining_tombstones
 async def update(context: OperatorContext) -> None:
     if not any(flag.name in context.flags.changed for flag in (*SETTINGS, *TENANT_SETTINGS, *REMOVALS)):
         raise CommandFailed("specify --quota or another setting to change", EXIT_BAD_ARGUMENTS)
@@ -245,6 +266,7 @@ def _open_snapshot(context: OperatorContext) -> Iterator[SnapshotFile]:
 
 
 @operator_command
+@_explaining_tombstones
 async def import_(context: OperatorContext) -> None:
     importer = context.importer(context.keyspaces, _name_argument(context))
     settings, bump = settings_from_flags(context), bump_from_flags(context.flags)

@@ -210,6 +210,7 @@ def test_move_leaves_a_tombstone_that_only_keyspace_create_overrides(member, com
         assert "has moved" in ctl(member, "keyspace status shop").errors
         assert "does not exist" in ctl(member, "--keyspace=shop replica promote --force --yes").errors
         assert succeed(member, "keyspace list") == "" and "shop" not in succeed(member, "cluster export")
+        assert "keyspace delete shop" in ctl(member, "keyspace create rival --common-name=app").errors
         assert "unrelated" in ctl(member, "keyspace create shop").errors
         assert [copy.state for copy in db.keyspaces()] == ["active"]
         succeed(member, "keyspace delete shop --yes")
