@@ -7,6 +7,7 @@
     init           during an install: creates the cluster, once
     shrink         before an upgrade or rollback: removes the members whose pods are about to stop, and outdated Jobs
     settle         after any of these: waits until every pod is a voter, and records that the cluster exists
+    apply          after `settle`: applies the cluster file, if the values have one
     test           for `helm test`
 
 Each step can be repeated, and `kubectl apply` starts all of them at once. Root's certificate comes from kvorumctl's
@@ -311,7 +312,7 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--replicas", required=True, type=int, help="number of pods after this install or upgrade")
     parser.add_argument("--timeout", required=True, type=int, help="seconds to wait for the cluster")
     steps = parser.add_subparsers(dest="step", required=True)
-    names = ("secrets", "claim", "start-restore", "restore", "init", "shrink", "settle", "test")
+    names = ("secrets", "claim", "start-restore", "restore", "init", "shrink", "settle", "apply", "test")
     step = {name: steps.add_parser(name) for name in names}
     for name in ("claim", "start-restore"):
         step[name].add_argument("--claim", required=True, type=json.loads, help="labels and spec of a claim, as JSON")
@@ -322,6 +323,7 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     step["secrets"].add_argument("--proxy-hosts", required=True, help="comma-separated names of the proxies' Service")
     step["secrets"].add_argument("--proxy-credentials", action="store_true", help="mark the proxies' certificate")
     step["settle"].add_argument("--enable-auth", action="store_true")
+    step["apply"].add_argument("--flag", action="append", required=True, help="for `cluster apply`; repeatable")
     step["restore"].add_argument("--number", required=True, type=int, help="number of the pod whose volume is mounted")
     step["restore"].add_argument("--data-dir", required=True, type=Path)
     step["restore"].add_argument("--bump-revision", required=True, type=int)
@@ -383,6 +385,9 @@ def run_step(args: argparse.Namespace, run: Run = run_tool) -> None:
                 with_client(Client.members)
                 record.add(CLUSTER)
             with_client(lambda client: settle(release, client, run, args.enable_auth))
+        case "apply":
+            with_client(partial(check_voters, release))  # `kubectl apply` does not wait for `settle`
+            run("kvorumctl", "cluster", "apply", *args.flag)
         case "test":
             with_client(partial(check_voters, release))
             with_client(check_write)

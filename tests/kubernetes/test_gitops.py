@@ -100,3 +100,10 @@ def test_install_waits_for_no_snapshot_claim_and_every_new_cluster_has_authentic
         assert release.get("pvc/db-snapshots")
         release.install("--wait")
         release.wait_for_write()
+
+
+def test_cluster_file_is_applied_by_each_run(deployed):
+    release, deploy = deployed
+    for watches in (5, 6):
+        deploy(apply={"file": {"keyspaces": {"shop": {"watches": watches, "auto-compaction-retention": "8h"}}}})
+        assert json.loads(release.ctl("keyspace", "status", "shop", "--write-out=json"))["watches"] == watches

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from kvorum.ctl.declarative.reader import read_declaration
 from kvorum.node.flags import Start, parse
 from ops.kubernetes import chart_jobs
 from tests.ops.fake_kubernetes import labels_of
@@ -41,6 +42,7 @@ CUSTOM = (
 VARIANTS = {
     "custom": f"{OPTIONS},{CUSTOM},bootstrap.from=backup",
     "default": "replicas=3",
+    "apply": "apply.file.quota=8GiB,apply.args={--prune}",
     "backup": f"{OPTIONS},bootstrap.from=backup,bootstrap.time=14:02,proxy.credentials=true",
     "snapshot": "bootstrap.from=snapshot,tls.source=certManager",
     "survivor": "bootstrap.from=survivor,bootstrap.survivor=4,replicas=5,tls.source=existing,tls.secrets.peer=own",
@@ -177,12 +179,27 @@ def test_early_hooks_wait_for_no_secret_or_claim(variant):
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_manifests_have_no_claim_or_record_that_a_tool_could_prune_or_wait_for(variant):
     names = [name for name in render(VARIANTS[variant]) if name.startswith(("PersistentVolumeClaim", "ConfigMap"))]
-    assert set(names) <= {"ConfigMap/db-members"}
+    assert set(names) <= {"ConfigMap/db-members", "ConfigMap/db-apply"}
 
 
 def test_members_enable_authentication_without_a_hook():
     assert member_config(VARIANTS["backup"]).enable_auth and not member_config("replicas=3").enable_auth
     assert member_config("auth.enabled=true,tls.source=certManager").enable_auth
+
+
+@pytest.mark.parametrize("form", ["text", "mapping"])
+def test_job_applies_the_cluster_file_of_the_values(form, tmp_path):
+    text = "---\nquota: 8589934592\nkeyspaces:\n  shop: {common-name: [a]}\n  mail: {}\n"
+    (tmp_path / "file").write_text(text)
+    (tmp_path / "values").write_text(yaml.safe_dump({"apply": {"file": yaml.safe_load(text)}}))
+    flag = f"--set-file=apply.file={tmp_path}/file" if form == "text" else f"--values={tmp_path}/values"
+    objects = render("apply.args={--prune}", flag)
+    declaration = read_declaration(objects["ConfigMap/db-apply"]["data"]["cluster.yaml"].encode())
+    assert (declaration.cluster.values.quota_bytes, set(declaration.keyspaces)) == (8 << 30, {"shop", "mail"})
+    (container,) = dict(pods(objects))["Job/db-apply"]["containers"]
+    step = chart_jobs.parse_arguments([*container["command"][3:], *container["args"]])
+    assert step.flag == ["--file=/apply/cluster.yaml", "--prune"]
+    assert "Job/db-apply" not in render("replicas=3")
 
 
 def test_certificate_hosts_add_to_the_names_of_the_service_and_the_pods():
@@ -245,7 +262,7 @@ def test_no_value_changes_the_immutable_fields_of_an_existing_release():
 def test_chart_renders_without_the_defaults_that_reused_values_lack():
     added = (
         "enabled fullnameOverride commonLabels commonAnnotations podLabels podAnnotations extraEnv extraEnvFrom "
-        "extraVolumes extraVolumeMounts service jobs proxy.service bootstrap.attempt"
+        "extraVolumes extraVolumeMounts service jobs proxy.service bootstrap.attempt apply"
     )
     reused = render(OPTIONS, "--is-upgrade", *(f"--set={name}=null" for name in added.split()))
     unhashed = [re.sub("[0-9a-f]{8,16}", "", str(objects)) for objects in (reused, render(OPTIONS, "--is-upgrade"))]
@@ -261,9 +278,9 @@ def test_chart_works_as_a_subchart(tmp_path):
     assert render("kvorum.enabled=false", chart=tmp_path) == {}
 
 
-def test_scaling_or_enabling_authentication_restarts_no_member():
+def test_scaling_authentication_or_a_cluster_file_restarts_no_member():
     installed = render("replicas=3")["StatefulSet/db"]["spec"]["template"]
-    for values in ("replicas=1", "replicas=5", "auth.enabled=true"):
+    for values in ("replicas=1", "replicas=5", "auth.enabled=true", "apply.file.auto-compaction-retention=1h"):
         assert render(values, "--is-upgrade")["StatefulSet/db"]["spec"]["template"] == installed
 
 

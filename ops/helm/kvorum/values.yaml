@@ -37,6 +37,10 @@ jobs: # the hooks, the restore and the snapshots
 auth:
   enabled: false # creates the user root and enables authentication; the chart never disables it
 
+apply: # runs `kvorumctl cluster apply` after each install, upgrade and rollback
+  file: # the cluster file, as a mapping or as text; see docs/cluster-file.md
+  args: [] # more flags, such as --prune
+
 tls:
   # clusterSecret: members issue their certificates from the Secret NAME-cluster, which the install creates if missing.
   # certManager:   cert-manager issues all certificates, from two CAs of this release.
