@@ -5,6 +5,7 @@ import pytest
 from kvorum import KeyspaceSettings
 from kvorum.ctl.declarative.model import InvalidFile, Scope
 from kvorum.ctl.declarative.reader import read_declaration
+from tests.docs.citations import ROOT
 
 
 def problems(text):
@@ -96,3 +97,11 @@ roles:
 )
 def test_probable_slip_causes_a_warning(text, warning):
     assert [warning in found for _, found in read_declaration(text.encode()).warnings] == [True]
+
+
+def test_reference_page_has_a_valid_example_and_names_every_key():
+    page = (ROOT / "docs/cluster-file.md").read_text()
+    assert not read_declaration(page.split("```")[1].removeprefix("yaml").encode()).warnings
+    for text in ("keyspaces: {a: {_: 1}}", "users: {a: {_: 1}}", "roles: {a: [{_: 1}]}"):
+        keys = problems(text)[0][1].partition(" takes ")[2].split(", ")
+        assert [key for key in keys if f"`{key}`" not in page and f"`{key}:" not in page] == []
