@@ -1,6 +1,7 @@
 """The planner of `kvorumctl cluster apply`, against a model."""
 
 import random
+from itertools import product
 
 import pytest
 
@@ -67,6 +68,22 @@ def test_apply_without_prune_removes_no_user_role_or_common_name():
         assert all(set(copy.settings.common_names) <= names[copy.name] for copy in before.keyspaces)
         assert not plan(text, after).changes
     assert applied
+
+
+def test_every_change_of_one_scope_in_two_roles_keeps_the_lasting_permissions():
+    def state(first, second, roles):
+        permissions = {name: {Scope(b"k"): access} if access else {} for name, access in (("a", first), ("b", second))}
+        return EMPTY._replace(roles=permissions, users={"alice": User(frozenset(roles))})
+
+    kinds = (None, "read", "write", "readwrite")
+    states = [state(*choice) for choice in product(kinds, kinds, ("a", "b", "ab"))]
+    for target in states:
+        declaration = read_declaration(export(target).encode())
+        for current in states:
+            lasting = granted(current) & granted(target)
+            for step in steps_of(plan_apply(declaration, current, PRUNE)):
+                current = execute(current, step)
+                assert lasting <= granted(current)
 
 
 def test_omitted_settings_and_sections_stay_even_with_prune():
