@@ -25,7 +25,7 @@ def main() -> NoReturn:
     exit_unless_linux()
     ignore_hangup()
     use_utf8()
-    if sys.argv[1:2] in (["install"], ["upgrade"], ["uninstall"]):
+    if sys.argv[1:2] in (["install"], ["upgrade"], ["uninstall"], ["renew"]):
         importlib.import_module("kvorum.install.command").main()
     exit_on_stop_signals()
     install_importer()

@@ -25,8 +25,8 @@ from kvorum.base.wire.tls.files import read_revoked_serials
 from kvorum.ctl.settings import tls_of
 from kvorum.gateway import command as gateway_command
 from kvorum.gateway import config as gateway
-from kvorum.install import own_host, ports, server_file
-from kvorum.install.interfaces import Findings, Values
+from kvorum.install import own_host, ports, proxy_credentials, server_file
+from kvorum.install.interfaces import Findings, Handshakes, Values
 from kvorum.install.layout import BACKUP, GATEWAY, MEMBER, PROXY, Role
 from kvorum.node import datadir, tls
 from kvorum.node.config import Config, TokenKind
@@ -156,6 +156,14 @@ def _check_proxy(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Find
     found = _check_listeners([config.metrics_addr] if config.metrics_addr else [], [config.listen_addr], pids)
     files = dict.fromkeys(_files_in(namespaces), config.namespaces_file)
     return found._replace(files=files, mistakes=own_host.proxy_mistakes(config, flags.changed))
+
+
+def try_credentials(values: Values, variables: Values) -> Handshakes:
+    from kvorum.proxy.server.supervisor import with_discovered_endpoints
+
+    with _as_in_unit(PROXY, variables):
+        config = proxy_command.read_config(server_file.parse_words(PROXY, server_file.to_words(values)))
+        return proxy_credentials.try_members(with_discovered_endpoints(config, _Warnings()))
 
 
 def _files_in(namespaces: NamespacesFile) -> Iterator[str]:

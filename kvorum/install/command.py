@@ -17,7 +17,7 @@ from kvorum.base.cli.security_settings import is_security_setting
 from kvorum.base.sizes import parse_size
 from kvorum.base.telemetry.log import JOURNAL
 from kvorum.base.telemetry.streams import STREAM_NAMES
-from kvorum.install import output, plan, server_file
+from kvorum.install import output, plan, renewal, server_file
 from kvorum.install.changes import Changes, Locking
 from kvorum.install.execute import execute
 from kvorum.install.host import Host, this_release
@@ -91,7 +91,14 @@ UNINSTALL: Final = Command(
     "ROLE",
     _UNINSTALL_FLAGS,
 )
-ROOT: Final = Command("kvorum", "Run kvorum under systemd.", commands=(INSTALL, UPGRADE, UNINSTALL))
+RENEW: Final = Command(
+    "renew",
+    "Renew the certificates of root and the backup on a member's machine, if they are due.",
+    f"{__name__}:renew",
+    flags=_COMMON_FLAGS[:2],
+    long_help="kvorum-renew.timer runs this every day. They are due after half a year, or when their CA changes.",
+)
+ROOT: Final = Command("kvorum", "Run kvorum under systemd.", commands=(INSTALL, UPGRADE, UNINSTALL, RENEW))
 
 
 def install(call: Invocation) -> None:
@@ -110,6 +117,11 @@ def upgrade(call: Invocation) -> None:
 def uninstall(call: Invocation) -> None:
     role = _role_named(" ".join(call.flags.arguments))
     _run(call, f"Uninstalled the {role.name}.", lambda changes, _host: plan.uninstall(changes, role))
+
+
+def renew(call: Invocation) -> None:
+    call.require_arguments(0, "renew takes no arguments")
+    _run(call, "The certificates of root and the backup are up to date.", lambda changes, _host: renewal.renew(changes))
 
 
 def _role_named(name: str) -> Role:
@@ -220,8 +232,8 @@ def _run(call: Invocation, outcome: str, make_plan: Callable[[Changes, Host], No
 
 def changes_for(call: Invocation, machine: Machine) -> Changes:
     """Returns an empty plan with the command's overrides."""
-    force = call.flags["force"]
-    if call.flags["skip-lock"] or (force and call.command is UNINSTALL):
+    force = _is_set(call.flags, "force")
+    if _is_set(call.flags, "skip-lock") or (force and call.command is UNINSTALL):
         locking = Locking.SKIPPED
     else:
         locking = Locking.IF_GRANTED if force else Locking.REQUIRED

@@ -1,7 +1,18 @@
 """Validates the new settings of a proxy, gateway or backup, and plans the files that they need."""
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.install import credentials, defaults, env_file, files, history, member_file, mistakes, sandbox, server_file
+from kvorum.install import (
+    credentials,
+    defaults,
+    env_file,
+    files,
+    history,
+    member_file,
+    mistakes,
+    proxy_credentials,
+    sandbox,
+    server_file,
+)
 from kvorum.install.changes import Changes
 from kvorum.install.configure import Configured, Request, Settings, accepted_settings, merge, with_defaults
 from kvorum.install.interfaces import Values
@@ -36,8 +47,12 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
 
     passed = _passed_variables(values if is_first else given, environ)
     existing = _provide_certificate(changes, role, unit, values, local_member) if local_member else values
-    findings = machine.check_server(role, existing, merge(unit.variables(changes), passed), has_new_store="to" in given)
+    variables = merge(unit.variables(changes), passed)
+    findings = machine.check_server(role, existing, variables, has_new_store="to" in given)
     mistakes.report(changes, findings.mistakes, accepted, values)
+    if "credentials" in given:
+        installed = old.get("credentials", f"{role.files_dir}/credentials")
+        proxy_credentials.check_replacement(changes, installed, values, variables)
     values |= files.place_inputs(changes, role, unit, existing, old, given)
     sandbox.provide(changes, role, unit, values, findings)
     directories = files.place_outputs(changes, role, unit, values, given)

@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
 from kvorum.base.protocol.identities import CA_FILE, TENANT_CA_FILE
-from kvorum.base.wire.tls.pem import certificates_in, normalize
 from kvorum.install.changes import Changes
 from kvorum.install.interfaces import Values
 from kvorum.install.layout import BACKUP, BACKUP_KEYS, ETC, HIDDEN, ROLES, SECRET, Role, is_within
@@ -167,8 +166,9 @@ def _chown_command(changes: Changes, user: str, path: str) -> str:
 
 def _may_replace(changes: Changes, name: str, installed: str, source: str) -> bool:
     """Raises CommandFailed if the file at `source` is wrong, and not merely outdated."""
-    file = f"/{CA_FILE}" if name == "credentials" else ""
-    problem = _replacement_problem(name, changes.read(installed + file) or b"", changes.read(source + file) or b"")
+    if name == "credentials":  # `proxy_credentials` has checked them.
+        return True
+    problem = _replacement_problem(name, changes.read(installed) or b"", changes.read(source) or b"")
     hint = f"To replace {installed} anyway, move it away first."
     if problem == _OUTDATED:  # Configuration management may repeat the first installation's command for years.
         changes.notes.append(f"The installed secret stays, because {source} {problem}. {hint}")
@@ -180,10 +180,6 @@ def _may_replace(changes: Changes, name: str, installed: str, source: str) -> bo
 def _replacement_problem(name: str, old: bytes, new: bytes) -> str:
     """The reason why the new file could lock the server out, or make a backup unreadable."""
     try:
-        if name == "credentials":
-            trusted = set(certificates_in(normalize(old)))
-            is_foreign = trusted and trusted.isdisjoint(certificates_in(normalize(new)))
-            return "shares no CA with the installed credentials" if is_foreign else ""
         if name == "encryption-key-file":
             old_keys, new_keys = set(parse_keys(old).secrets), set(parse_keys(new).secrets)
             return "" if old_keys <= new_keys else "lacks a key of the installed file, which the backup may need"

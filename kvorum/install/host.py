@@ -16,9 +16,9 @@ import kvorum
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.runtime.memory import cgroup_limit_bytes
 from kvorum.install import checks, cluster
-from kvorum.install.interfaces import FileInfo, Findings, Peers, Release, UnitState, Values
+from kvorum.install.interfaces import FileInfo, Findings, Handshakes, Peers, Release, UnitState, Values
 from kvorum.install.layout import FILE_LIST, HIDDEN, MEMBER, RELEASES, Role, is_within
-from kvorum.node.capabilities import CAPABILITIES
+from kvorum.node.capabilities import BACKUP_EXPECTATION, CAPABILITIES
 from kvorum.node.config import Config
 from kvorum.tools.backup.layout import FORMAT as BACKUP_FORMAT
 
@@ -117,6 +117,9 @@ class Host:
     def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> Findings:
         return checks.check_server(role, flags, variables, _pids(role), has_new_store=has_new_store)
 
+    def try_credentials(self, flags: Values, variables: Values) -> Handshakes:
+        return checks.try_credentials(flags, variables)
+
 
 def account(user: str) -> tuple[int, int]:
     """The user's ID and group ID. Raises KeyError."""
@@ -148,5 +151,6 @@ def this_release(host: Host) -> Release:
     templates = {file.name: file.read_text() for file in (package / "systemd").iterdir() if file.is_file()}
     # Members report only their store's format, and a flag in a log record does not raise that.
     features = {each.name: bool(each.store_format and not each.record_flags) for each in CAPABILITIES}
+    del features[BACKUP_EXPECTATION.name]  # Earlier releases ignore it, so it must not hold up a rollback.
     features |= {f"backup-format-{number}": False for number in range(1, BACKUP_FORMAT + 1)}
     return Release(kvorum.__version__, str(source), str(path), templates, features)

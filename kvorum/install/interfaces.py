@@ -68,6 +68,13 @@ class Findings(NamedTuple):
     """The paths of the Unix sockets on which it listens."""
 
 
+class Handshakes(NamedTuple):
+    """The result of connecting to the members with a proxy's files. One that does not respond counts for neither."""
+
+    is_accepted: bool = False
+    rejections: Sequence[str] = ()
+
+
 class Machine(Protocol):
     now_s: float
     memory_bytes: int
@@ -101,3 +108,6 @@ class Machine(Protocol):
 
     def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> Findings:
         """Raises CommandFailed if a proxy, gateway or backup would not start."""
+
+    def try_credentials(self, flags: Values, variables: Values) -> Handshakes:
+        """Connects to the members as a proxy with these flags would."""

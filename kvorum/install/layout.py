@@ -107,6 +107,7 @@ _GATEWAY_TLS: Final = ("trusted-ca-file", *_CLIENT_TLS)
 
 REPLICA: Final = Role("replica", "kvorum-replica", is_server=False, may_exit=True)
 SNAPSHOT: Final = Role("snapshot", "kvorum-snapshot", is_server=False, timer="kvorum-snapshot.timer")
+RENEWAL: Final = Role("renewal", "kvorum-renew", user="root", is_server=False, timer="kvorum-renew.timer")
 MEMBER: Final = Role(
     "member",
     "kvorum",
@@ -145,7 +146,7 @@ BACKUP: Final = Role(
 
 SERVERS: Final = (MEMBER, PROXY, GATEWAY, BACKUP)
 """The roles of `kvorum install`, in the order of an upgrade."""
-ROLES: Final = (*SERVERS, *MEMBER.companions)
+ROLES: Final = (*SERVERS, *MEMBER.companions, RENEWAL)
 
 
 def is_within(path: str, *directories: str) -> bool:

@@ -4,12 +4,12 @@ import shlex
 from typing import Final
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.install import leaked_files, releases, removal, server_file
+from kvorum.install import leaked_files, releases, removal, renewal, server_file
 from kvorum.install.changes import Changes
 from kvorum.install.configure import Configured, Request
 from kvorum.install.configure_member import END_RECOVERY
 from kvorum.install.interfaces import Machine, Release, Values
-from kvorum.install.layout import BACKUP, CURRENT, GATEWAY, ROLES, ROOT_CREDENTIALS, Role
+from kvorum.install.layout import BACKUP, CURRENT, GATEWAY, MEMBER, RENEWAL, ROLES, ROOT_CREDENTIALS, Role
 from kvorum.install.record import read_record
 from kvorum.install.role_plan import plan_role
 
@@ -28,6 +28,8 @@ def install(changes: Changes, release: Release, role: Role, given: Values, envir
         is_masked = changes.read(companion.unit_file) == b""
         if not is_masked:
             plan_role(changes, Request(companion, release))
+    if role == MEMBER:
+        renewal.plan_timer(changes, release)
     if any(other != role and other.is_server for other in on_other_releases):
         changes.notes.append("Other roles on this machine run another release, until you run `kvorum upgrade`.")
     _check_file_systems(changes)
@@ -78,7 +80,7 @@ def upgrade(changes: Changes, release: Release) -> None:
     """Switches all roles that are in use to this release, which may also be an earlier one."""
     machine = changes.machine
     # A manual installation copies all units to every machine, so a unit file does not show that a role is installed.
-    with_unit = [role for role in ROLES if changes.read(role.unit_file)]
+    with_unit = [role for role in ROLES if role != RENEWAL and changes.read(role.unit_file)]
     if not any(machine.unit(role.enabled_unit).is_in_use or machine.link_target(role.link) for role in with_unit):
         raise CommandFailed("this machine has no kvorum unit in use", hint="See `kvorum install --help`.")
     leaked_files.protect(changes)
@@ -90,6 +92,8 @@ def upgrade(changes: Changes, release: Release) -> None:
             upgraded.append(role)
         elif changes.text(role.settings_file) not in ("", release.templates["member.yaml"]):
             changes.notes.append(f"{role.unit} is disabled, and keeps its release until `kvorum install {role.name}`.")
+    if MEMBER in upgraded and renewal.plan_timer(changes, release):
+        upgraded.append(RENEWAL)
     releases.make_current(changes, release)
     _keep_two_releases(changes, release, upgraded)
     _check_file_systems(changes)
@@ -112,6 +116,8 @@ def uninstall(changes: Changes, role: Role) -> None:
     remains = removal.find_remains(changes, role)
     removal.stop(changes, role, remains.member)
     edited_units = removal.remove_units(changes, role)
+    if role == MEMBER:
+        edited_units += renewal.remove_timer(changes)
     _check_file_systems(changes)
     changes.notes += remains.advice
     changes.notes += removal.deletion_advice(changes.machine, role, [*remains.paths, *edited_units])

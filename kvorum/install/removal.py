@@ -4,15 +4,17 @@ import re
 import shlex
 from collections.abc import Sequence
 from pathlib import PurePath
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.install import layout, member_file, server_file
 from kvorum.install.changes import Changes, Locking, is_unedited
 from kvorum.install.interfaces import Machine
-from kvorum.install.layout import BACKUP, MEMBER, RELEASES, ROLES, SNAPSHOT, Role
+from kvorum.install.layout import BACKUP, MEMBER, RELEASES, RENEWAL, ROLES, SNAPSHOT, Role
 from kvorum.install.steps import RELOAD, Lock, Remove, Systemctl, Unlock
 from kvorum.node.config import Config
+
+_FORGET_BACKUP: Final = "The cluster still expects a backup. If this was its last one, run `kvorumctl backup forget`."
 
 
 class Remains(NamedTuple):
@@ -32,7 +34,7 @@ def find_remains(changes: Changes, role: Role) -> Remains:
             return _remains_of_member(changes, paths)
         if role == BACKUP:
             store = server_file.read(role, changes.text(role.settings_file)).get("to", "")
-            return Remains([*paths, store, layout.BACKUP_KEYS])
+            return Remains([*paths, store, layout.BACKUP_KEYS], [_FORGET_BACKUP])
     except CommandFailed as error:
         if role == MEMBER and changes.machine.unit(role.unit).is_running and changes.locking is not Locking.SKIPPED:
             raise CommandFailed(
@@ -94,7 +96,8 @@ def deletion_advice(machine: Machine, role: Role, paths: Sequence[str]) -> list[
     topmost = [path for path in existing if not layout.is_within(str(PurePath(path).parent), *existing)]
     if topmost:
         advice.append(f"Its data, settings and keys stay. To delete them for good, run `rm -r {shlex.join(topmost)}`.")
-    if machine.info(RELEASES) and not any(_is_in_use(machine, other) for other in ROLES if other != role):
+    others = [other for other in ROLES if other not in (role, RENEWAL)]  # The timer goes with the member.
+    if machine.info(RELEASES) and not any(_is_in_use(machine, other) for other in others):
         links = [path for path in layout.COMMANDS if machine.link_target(path).startswith(layout.CURRENT)]
         advice.append(f"To delete kvorum itself, run `rm -r {shlex.join([RELEASES, *links])}`.")
     return advice

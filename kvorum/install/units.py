@@ -104,10 +104,15 @@ def unit_for(changes: Changes, release: Release, role: Role) -> Unit:
         text = stamped(template)
     elif text != old:
         changes.notes.append(f"{role.unit_file} keeps your edits, so it does not get those of later releases.")
-    paths = [f"{role.unit_file}.d/{name}" for name in changes.machine.entries(f"{role.unit_file}.d")]
-    unit = Unit(text, {path: changes.text(path) for path in paths if path.endswith(".conf") and path != role.drop_in})
+    unit = installed_unit(changes, role)._replace(text=text)
     _check_command(unit, role)
     return unit
+
+
+def installed_unit(changes: Changes, role: Role) -> Unit:
+    paths = [f"{role.unit_file}.d/{name}" for name in changes.machine.entries(f"{role.unit_file}.d")]
+    drop_ins = {path: changes.text(path) for path in paths if path.endswith(".conf") and path != role.drop_in}
+    return Unit(changes.text(role.unit_file), drop_ins)
 
 
 def _adapt(text: str, role: Role) -> str:

@@ -28,7 +28,7 @@ Usage:
   kvorum grpc-proxy
     Run a gRPC proxy that serves many clients over a few cluster connections. See kvorum grpc-proxy start --help.
 
-  kvorum install ROLE | upgrade | uninstall ROLE
+  kvorum install ROLE | upgrade | uninstall ROLE | renew
     Run a member, proxy, gateway or backup under systemd. See kvorum install --help.
 
   kvorum --config-file FILE

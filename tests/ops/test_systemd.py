@@ -27,7 +27,7 @@ def test_units_pass_systemd_analyze_verify(tmp_path: Path) -> None:
     program.write_text("#!/bin/sh\n")
     program.chmod(0o755)
     units = [path for path in UNITS.iterdir() if path.suffix in (".service", ".timer")]
-    assert len(units) == 7
+    assert len(units) == 9
     for unit in units:
         lines = unit.read_text().splitlines(keepends=True)
         for number, line in enumerate(lines):

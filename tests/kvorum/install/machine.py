@@ -9,7 +9,7 @@ from typing import NamedTuple
 from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.install import member_file, plan, server_file, steps
 from kvorum.install.changes import Changes
-from kvorum.install.interfaces import FileInfo, Findings, Peers, Release, UnitState
+from kvorum.install.interfaces import FileInfo, Findings, Handshakes, Peers, Release, UnitState
 from kvorum.install.layout import BACKUP, GATEWAY, HIDDEN, MEMBER, PROXY, RELEASES, ROLES, UNITS, is_within
 
 NOW_S = 1_800_000_000
@@ -42,6 +42,7 @@ class File(NamedTuple):
 
 class FakeMachine:
     memory_bytes = 8 << 30
+    handshakes = Handshakes()
     first_unprivileged_port = 1024
     read_only = ()
     findings = Findings()
@@ -120,6 +121,9 @@ class FakeMachine:
     def check_server(self, role, flags, variables, has_new_store):
         self.checked_variables = variables
         return self.findings
+
+    def try_credentials(self, flags, variables):
+        return self.handshakes
 
     # Running plans.
 

@@ -228,3 +228,39 @@ def test_missing_or_outdated_proxy_is_a_notice_only_when_it_matters(processes, f
 def test_self_renewing_certificate_is_announced_only_when_its_renewal_is_overdue(left_days, shown_days):
     files = {f"{ISSUED}/client.pem": NOW + left_days * DAY_S, f"{ISSUED}/client-ca.pem": NOW + 900 * DAY_S}
     assert summary(members(a={"certificates": files}))["certificates_expire_in_s"] == shown_days * DAY_S
+
+
+def expecting_backup(*silences):
+    facts = members()
+    for member, (since, seconds) in zip(facts, silences, strict=False):
+        member.add_metrics([("kvorum_backup_silence_seconds", {"since": since}, seconds)])
+    return facts
+
+
+@pytest.mark.parametrize(
+    ("silences", "problems", "notices"),
+    [
+        ([], [], []),
+        ([("start", 900), ("start", 600), ("start", 31)], ["backup"], []),
+        ([("start", 900), ("start", 600), ("start", 0)], [], ["backup_awaited"]),
+        ([("report", 900), ("start", 600), ("start", 5)], [], ["backup_awaited"]),
+        ([("report", 900), ("report", 61), ("start", 600)], ["backup"], []),
+        ([("report", 900), ("report", 0), ("start", 5)], [], []),
+        ([("start", 900)], ["backup"], []),
+    ],
+)
+def test_silent_backup_is_a_problem_unless_a_member_has_just_lost_its_reports(silences, problems, notices):
+    found = summary(expecting_backup(*silences))
+    assert [[one["kind"] for one in found[group]] for group in ("problems", "notices")] == [problems, notices]
+    assert all("`kvorumctl backup forget`" in problem["next_step"] for problem in found["problems"])
+
+
+def test_member_that_is_cut_off_does_not_revive_a_forgotten_backup():
+    facts = expecting_backup(("start", 900))
+    facts[0].has_leader = False
+    assert [problem["kind"] for problem in summary(facts)["problems"]] == ["cut_off"]
+
+
+def test_first_expiry_counts_the_certificate_of_the_backup():
+    facts = members(b={"backup": {"age_s": 1, "reported_s_ago": 1, "certificate_expires_at": 1_800_000_500}})
+    assert summary(facts)["certificates_expire_in_s"] == 500
