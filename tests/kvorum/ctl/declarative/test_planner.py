@@ -70,6 +70,7 @@ def test_apply_without_prune_removes_no_user_role_or_common_name():
     assert applied
 
 
+@pytest.mark.slow
 def test_every_change_of_one_scope_in_two_roles_keeps_the_lasting_permissions():
     def state(first, second, roles):
         permissions = {name: {Scope(b"k"): access} if access else {} for name, access in (("a", first), ("b", second))}
