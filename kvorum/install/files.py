@@ -14,7 +14,7 @@ from kvorum.install.changes import Changes
 from kvorum.install.interfaces import Values
 from kvorum.install.layout import BACKUP, BACKUP_KEYS, ETC, HIDDEN, ROLES, SECRET, Role, is_within
 from kvorum.install.steps import MakeDirectory, Own
-from kvorum.install.units import Unit
+from kvorum.install.units import Unit, quoted_path
 from kvorum.node.datadir import LOST_AND_FOUND
 from kvorum.tools.backup.stores.keys import parse_keys
 from kvorum.tools.backup.stores.urls import directory_of
@@ -54,7 +54,7 @@ def place_inputs(
     user_so_far = unit._replace(text=changes.text(role.unit_file) or unit.text).user
     for name in filter(values.get, role.inputs):
         is_unchanged = user_so_far == unit.user and values[name] == old.get(name)
-        if unit.has_own_access and is_unchanged:
+        if unit.has_own_mounts and is_unchanged:
             continue
         path = str(PurePath(role.state_dir, values[name]))
         if changes.machine.info(path) is None:
@@ -87,7 +87,7 @@ def _give_access(changes: Changes, role: Role, unit: Unit, file: _Input) -> str:
     user = unit.user
     path = file.path
     contents = [f"{path}/{entry}" for entry in machine.entries(path)]
-    is_readable = all(machine.can_access(user, each) for each in (path, *contents))
+    is_readable = all(machine.can_access(user, each, "r", unit.groups) for each in (path, *contents))
     if path == file.copy or _may_own(changes, role, user, path):
         if not is_readable or _is_public_secret(changes, file):
             changes.add(Own(path, user))
@@ -98,7 +98,7 @@ def _give_access(changes: Changes, role: Role, unit: Unit, file: _Input) -> str:
         copy = _copy(changes, file.flag, path, file.copy, user)
         changes.notes.append(f"The unit cannot read {path}, so it uses the copy {copy}. Make later changes there.")
         return copy
-    if unit.has_own_access:
+    if unit.has_own_mounts:
         return ""
     # A copy would silently cut off the tool that renews the file.
     again = shlex.join(["kvorum", "install", role.name, f"--{file.flag}={path}"])
@@ -203,10 +203,12 @@ def place_outputs(changes: Changes, role: Role, unit: Unit, values: Values, give
             _own_restored_data(changes, unit.user, path)
         if is_within(path, role.state_dir, role.log_dir):
             continue  # systemd creates the unit's own directories, and corrects their owner.
-        if unit.has_own_access and name not in given:
+        if unit.has_own_mounts and name not in given:  # It may see another directory there, so nothing is checked.
+            if quoted_path(path) in changes.text(role.drop_in):
+                directories.add(path)
             continue
-        _check_reachable(changes, role, unit.user, name, path)
-        _make_writable(changes, role, unit.user, name, path, may_create=name in given)
+        _check_reachable(changes, role, unit, name, path)
+        _make_writable(changes, role, unit, name, path, may_create=name in given)
         directories.add(path)
     _check_log_files(changes, role, unit, values)
     return sorted(directories)
@@ -220,22 +222,23 @@ def _own_restored_data(changes: Changes, user: str, data_dir: str) -> None:
         changes.add(Own(data, user))
 
 
-def _check_reachable(changes: Changes, role: Role, user: str, name: str, path: str) -> None:
+def _check_reachable(changes: Changes, role: Role, unit: Unit, name: str, path: str) -> None:
     if is_within(path, *HIDDEN) or re.search(r'["\\]', path):
         rule = f"be outside {', '.join(HIDDEN)}, and have no double quote or backslash"
         raise CommandFailed(f"--{name}: the unit cannot use {path}", hint=f"Like {role.state_dir}, it must {rule}.")
     ancestor = next((str(parent) for parent in PurePath(path).parents if changes.machine.info(str(parent))), "/")
-    if not changes.machine.can_access(user, ancestor, "x"):
-        raise CommandFailed(f"--{name}: the unit's user {user} cannot enter {ancestor}")
+    if not changes.machine.can_access(unit.user, ancestor, "x", unit.groups):
+        raise CommandFailed(f"--{name}: the unit's user {unit.user} cannot enter {ancestor}")
 
 
-def _make_writable(changes: Changes, role: Role, user: str, name: str, path: str, *, may_create: bool) -> None:
+def _make_writable(changes: Changes, role: Role, unit: Unit, name: str, path: str, *, may_create: bool) -> None:
     machine = changes.machine
+    user = unit.user
     if machine.info(path) is None:
         if not may_create:
             raise CommandFailed(f"{path} does not exist: mount it, or pass --{name} again to create it")
         changes.add(MakeDirectory(path, user))
-    elif not machine.can_access(user, path, "w"):
+    elif not machine.can_access(user, path, "w", unit.groups):
         # Only a new volume or a restored member is certain to hold nothing of another program.
         is_unused = set(machine.entries(path)) <= {LOST_AND_FOUND, "member", "fixtures"}
         if not is_unused or _SYSTEM_DIRECTORIES.fullmatch(path):

@@ -47,11 +47,6 @@ class Unit(NamedTuple):
         return bool(mounts) or self.values("ProtectHome")[-1:] != ["yes"]
 
     @property
-    def has_own_access(self) -> bool:
-        """Whether the operator has given it access to more files than its user has."""
-        return bool(self.groups) or self.has_own_mounts
-
-    @property
     def writable_directories(self) -> list[str]:
         directories = [path.lstrip("-+") for path in self._words("ReadWritePaths")]
         for key, parent in (("Runtime", "/run"), ("Runtime", "/var/run"), ("State", "/var/lib"), ("Logs", "/var/log")):
@@ -134,11 +129,16 @@ def _check_command(unit: Unit, role: Role) -> None:
         )
 
 
+def quoted_path(path: str) -> str:
+    """Returns a path as one word of a unit file."""
+    return f'"{path.replace("%", "%%")}"'
+
+
 def write_unit(changes: Changes, role: Role, unit: Unit, directories: Iterable[str] = ()) -> None:
     """`directories` are those that the server writes outside the unit's own."""
     # A gateway keeps its connections in this store during a restart. systemd sets the variable only since version 254.
     text = "[Service]\nFileDescriptorStoreMax=1\nEnvironment=FDSTORE=1\n" if role == GATEWAY else ""
-    if quoted := " ".join(f'"{path.replace("%", "%%")}"' for path in directories):
+    if quoted := " ".join(map(quoted_path, directories)):
         text += f"[Unit]\nRequiresMountsFor={quoted}\n[Service]\nReadWritePaths={quoted}\n"
     if text:
         changes.write(role.drop_in, f"# kvorum overwrites this file. Put your own settings in another one.\n{text}")

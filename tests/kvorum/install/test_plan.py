@@ -549,7 +549,7 @@ def test_reinstalled_member_does_not_start_without_its_volume():
 def test_file_that_a_unit_reads_through_a_group_keeps_its_owner():
     machine = installed(GATEWAY)
     machine.put(f"{GATEWAY.unit_file}.d/x.conf", "SupplementaryGroups=certificates")
-    machine.put("/etc/kvorum/ca.pem", "", "root")
+    machine.put("/etc/kvorum/ca.pem", "", "certificates")
     machine.put(GATEWAY.settings_file, "FLAGS=--cacert=/etc/kvorum/ca.pem")
     machine.run(plan.upgrade, NEW)
-    assert machine.files["/etc/kvorum/ca.pem"].owner == "root"
+    assert machine.files["/etc/kvorum/ca.pem"].owner == "certificates"

@@ -215,3 +215,17 @@ def test_operators_own_memory_limit_stays_with_a_warning():
     machine = with_drop_in(PROXY, "MemoryMax=1G")
     assert "above the unit's 1024MiB" in str(machine.install(PROXY, {"memory-limit": "2GiB"}).notes)
     assert not any(isinstance(step, steps.Write) for step in machine.install(PROXY).steps)
+
+
+@pytest.mark.parametrize("line", ["SupplementaryGroups=adm", "LoadCredential=a:/b", "ProtectHome=no"])
+def test_unit_with_more_access_keeps_its_writable_directories(line):
+    machine = with_drop_in(BACKUP, line)
+    machine.run(plan.upgrade, NEW)
+    assert 'ReadWritePaths="/srv/backup"' in machine.text(BACKUP.drop_in)
+
+
+def test_file_that_the_units_groups_cannot_read_is_rejected():
+    machine = with_drop_in(GATEWAY, "SupplementaryGroups=adm")
+    machine.put("/srv/ca.pem", "", "certificates")
+    machine.put(GATEWAY.settings_file, "FLAGS=--cacert=/srv/ca.pem")
+    assert "who cannot read /srv/ca.pem" in rejection(machine, GATEWAY, {})
