@@ -6,6 +6,7 @@ The servers are started by hand, as install.md describes. tests/systemd has the 
 import json
 import os
 import re
+import shlex
 import shutil
 import ssl
 import sys
@@ -40,10 +41,21 @@ PROGRAMS = {
 }
 AWAITS_A_SERVER = ("put greeting", "backup verify", "cluster status")
 """A reader reaches these commands only after the servers before them have started."""
+BEFORE_AUTH_ENABLE = "Warning: cluster: users and roles have no effect until `kvorumctl auth enable`"
 
 
 def blocks(text, language):
     return "".join(re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL))
+
+
+def with_files(text):
+    """Turns each YAML block that starts with a file name into a command that writes the file."""
+
+    def write(match):
+        content = shlex.quote(match[2].replace("\n", r"\n"))
+        return f"```sh\nprintf %b {content} > {match[1]}\n```"
+
+    return re.sub(r"^```yaml\n# (\S+)\n(.*?)^```", write, text, flags=re.MULTILINE | re.DOTALL)
 
 
 def later_steps():
@@ -105,7 +117,8 @@ def run_commands(stack, shell, script):
         else:
             # Without a controlling terminal, a password prompt reads standard input.
             detach = "" if line.startswith("(") else "setsid --wait "
-            assert "Warning" not in shell.run(prelude + detach + line, f"{PASSWORD}\n" * 2, DEADLINE_S)
+            output = shell.run(prelude + detach + line, f"{PASSWORD}\n" * 2, DEADLINE_S)
+            assert "Warning" not in output.replace(BEFORE_AUTH_ENABLE, "")
 
 
 @pytest.mark.skipif(not (shutil.which("openssl") and shutil.which("setsid")), reason="needs openssl and setsid")
@@ -120,7 +133,7 @@ def test_deployment_ends_with_metrics_a_console_login_and_a_connected_agent(tmp_
     shell.add_program("kvorum", f'exec "{tool_path("kvorum")}" "$@"')
     with ExitStack() as stack:
         login = console[console.index("```sh\nkvorumctl user add") :]
-        script = blocks(page + login + agent + tenants.partition("## Remove a tenant")[0], "sh")
+        script = blocks(with_files(page + login + agent + tenants.partition("## Remove a tenant")[0]), "sh")
         run_commands(stack, shell, by_hand(script, network))
 
         jobs = yaml.safe_load((ROOT / "kvorum/monitoring/prometheus.yml").read_text())["scrape_configs"]
