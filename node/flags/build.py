@@ -262,7 +262,8 @@ def build_config(
         auth_tokens=read_auth_token(values.text("auth-token"), values.number("auth-token-ttl"), log_records),
         bcrypt_cost=read_bcrypt_cost(values.number("bcrypt-cost"), log_records),
         auto_compaction=retention,
-        has_retention_flag=bool(flags.get("auto-compaction-retention")),
+        has_retention_flag=bool(flags.get("auto-compaction-retention"))
+        and not values.switch("prefer-cluster-retention"),
         initial_retention_s=_initial_retention_s(values.text("initial-retention")),
         compaction_batch_limit=values.positive("compaction-batch-limit"),
         compaction_sleep_interval_s=values.positive_s("compaction-sleep-interval"),

@@ -356,6 +356,13 @@ SERVICE: Final = (
         "Auto-compaction period, such as 8h, that the member stores in a new, empty cluster that it creates. It has no "
         "effect on an existing cluster, whose retention `kvorumctl cluster update` sets (kvorum only).",
     ),
+    Flag(
+        "prefer-cluster-retention",
+        B,
+        "false",
+        "Use --auto-compaction-retention only while the cluster stores no retention. The Helm chart sets this for its "
+        "default (kvorum only).",
+    ),
     Flag("compaction-batch-limit", INT, "1000", "Revisions deleted per compaction batch."),
     Flag("compaction-sleep-interval", D, "10ms", "Pause between compaction batches."),
     Flag(

@@ -1,5 +1,7 @@
 """The chart's value `apply` on a real cluster: `make test-kubernetes`."""
 
+import json
+
 import pytest
 import yaml
 
@@ -32,6 +34,8 @@ def test_install_upgrade_and_rollback_apply_the_file_without_a_restart(request):
         release.upgrade("--wait", apply={"file": "auto-compaction-retention: 1h\nusers: {}", "args": ["--prune"]})
         state = exported()
         assert (state["auto-compaction-retention"], list(state["users"])) == ("1h", ["root"])
+        status = json.loads(release.ctl("cluster", "status", "--write-out=json", pod="db-0"))
+        assert not status["problems"], "the chart's default retention does not override the cluster's"
 
         with pytest.raises(CommandFailed):
             release.upgrade(apply={"file": "users: {}\nqouta: 1GiB"})

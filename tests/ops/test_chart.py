@@ -12,7 +12,9 @@ import pytest
 import yaml
 
 from kvorum.ctl.declarative.reader import read_declaration
+from kvorum.node.cluster_settings import effective_retention
 from kvorum.node.flags import Start, parse
+from kvorum.pb.operator_pb2 import ClusterSettings
 from ops.kubernetes import chart_jobs
 from tests.ops.fake_kubernetes import labels_of
 from tests.waiting import DEADLINE_S
@@ -200,6 +202,22 @@ def test_job_applies_the_cluster_file_of_the_values(form, tmp_path):
     step = chart_jobs.parse_arguments([*container["command"][3:], *container["args"]])
     assert step.flag == ["--file=/apply/cluster.yaml", "--prune"]
     assert "Job/db-apply" not in render("replicas=3")
+
+
+@pytest.mark.parametrize(
+    ("values", "without_stored", "with_stored"),
+    [
+        ("replicas=3", 8 * 3600, 60),
+        ("args={--auto-compaction-retention=8,--max-txn-ops=200}", 8 * 3600, 60),
+        ("args={--auto-compaction-retention=8h}", 8 * 3600, 8 * 3600),
+        ("args={--auto-compaction-retention=8,--auto-compaction-mode=periodic}", 8 * 3600, 8 * 3600),
+        ("args={--max-txn-ops=200}", 0, 60),
+    ],
+)
+def test_only_the_default_retention_yields_to_the_clusters(values, without_stored, with_stored):
+    config = member_config(values)
+    assert effective_retention(config, ClusterSettings()).retention_s == without_stored
+    assert effective_retention(config, ClusterSettings(retention_seconds=60)).retention_s == with_stored
 
 
 def test_certificate_hosts_add_to_the_names_of_the_service_and_the_pods():

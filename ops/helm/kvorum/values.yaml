@@ -4,7 +4,9 @@ enabled: true # false renders nothing; a parent chart can use it as its conditio
 fullnameOverride: "" # replaces NAME; choose it at the install
 image: "" # required; built from ops/container/Containerfile
 replicas: 3
-args: [--auto-compaction-retention=8] # more flags for the members; your list replaces this one
+# More flags for the members; your list replaces this one. This exact flag applies only while the cluster stores no
+# retention, whereas any other flag wins over the cluster's setting.
+args: [--auto-compaction-retention=8]
 resources:
   requests: {cpu: "1", memory: 1Gi}
 storage:

@@ -23,6 +23,7 @@ NOT_IN_THE_FILE = {
     "front-workers",
     "initial-retention",
     "link-transport",
+    "prefer-cluster-retention",
     "memory-limit",
     "audit-log-path",
     "audit-log-reads",

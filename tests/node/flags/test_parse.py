@@ -257,6 +257,8 @@ TWO_VALUES: dict[str, tuple[str, ...]] = {
     "link-transport": ("auto", "zeromq"),
     "memory-limit": ("", "1GiB"),
     "audit-log-reads": ("false", "true", "--audit-log-path=audit.log"),
+    "prefer-cluster-retention": ("false", "true", "--auto-compaction-retention=8"),
+    "initial-retention": ("", "8h"),
     "listen-client-urls": ("http://127.0.0.1:7", "http://127.0.0.1:8", "--advertise-client-urls=http://a:1"),
     "join": (*PAIR, "--address=a"),
     "address": (*PAIR, "--join=a"),

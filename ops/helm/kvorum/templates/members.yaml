@@ -45,15 +45,23 @@ spec:
   maxUnavailable: 1
   selector: {matchLabels: {{ $labels }}}
 ---
-# As a flag, this setting would restart running members, for which the hook enables authentication. An older image
-# would also reject the flag.
+# As flags, these settings would restart running members, for which the hook enables authentication. An older image
+# would also reject the flags.
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ $name }}-members
   labels: {{ $labels }}
+{{- $variables := dict }}
 {{- if .Values.auth.enabled }}
-data: {ETCD_ENABLE_AUTH: "true"}
+{{- $_ := set $variables "ETCD_ENABLE_AUTH" "true" }}
+{{- end }}
+{{- $compactionFlags := regexFindAll "auto-compaction-\\S*" (join " " .Values.args) -1 }}
+{{- if eq (join " " $compactionFlags) "auto-compaction-retention=8" }}
+{{- $_ := set $variables "ETCD_PREFER_CLUSTER_RETENTION" "true" }}
+{{- end }}
+{{- with $variables }}
+data: {{ toJson . }}
 {{- end }}
 ---
 apiVersion: apps/v1
