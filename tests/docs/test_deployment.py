@@ -88,7 +88,7 @@ def by_hand(script, network):
         added |= {"enable-auth": "true", **new_cluster.INITIAL_RETENTION} if role.name == "member" else {}
         return f"{PROGRAMS[role.name]} {flags} {' '.join(to_words(added))} 2>> {role.name}.log &"
 
-    script = re.sub(r"(?m)^scp .*\n|^ssh \S+ |kvorum-\*/bin/|/var/lib/", "", script)
+    script = re.sub(r"(?m)^scp .*\n|^ssh \S+ |kvorum-VERSION/bin/|/var/lib/", "", script)
     endpoints = ",".join(f"https://{network}{host}:2379" for host in (10, 11, 12))
     issue = f"kvorumctl secret issue cluster.pem root --out root/ --endpoints={endpoints}\n. root/env"
     return re.sub(r"kvorum install (\w+) (.*)", start, script.replace(". /etc/kvorum/root/env", issue))
