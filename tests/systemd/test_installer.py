@@ -84,7 +84,7 @@ class TestArchive:
         with step(site, load, keeps_leases=True):
             if site.version != NEXT_VERSION:
                 site.upgrade(NEXT_VERSION)
-            site.upgrade(VERSION, "/opt/kvorum-releases/previous/bin/kvorum")
+            site.upgrade(VERSION, f"/opt/kvorum-releases/{VERSION}-*/bin/kvorum")
 
     def test_member_and_backup_return_after_a_reboot(self, site, load):
         ids, invocation = site.member_ids(), site.first.show("kvorum", "InvocationID")
