@@ -3,6 +3,8 @@
 import contextlib
 import json
 import shutil
+import socket
+import ssl
 import time
 from pathlib import Path
 from urllib.request import urlopen
@@ -16,7 +18,7 @@ from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.tools.scrape import http_context
 from tests.identities.site import HOST, Site, http_call, watching
 from tests.kvorum.tools.backup.live import following, wait_for_revision
-from tests.waiting import wait_for
+from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -221,3 +223,22 @@ def test_backup_reports_its_expiry_and_reconnects_with_a_certificate_of_the_new_
         wait_for(lambda: rotate(site).status == 0)
         wait_for_revision(site.directory / "store", site.json("put k v")["header"]["revision"])
         assert backup.poll() is None
+
+
+def test_resumed_tls_session_is_also_reported_when_its_ca_is_dropped(site):
+    context = http_context(site.issue("agent-1"))
+    context.maximum_version = ssl.TLSVersion.TLSv1_2
+    address = HOST, int(site.members[0].address.rpartition(":")[2])
+    with contextlib.ExitStack() as stack:
+        session = None
+        for _ in range(2):
+            plain = socket.create_connection(address, DEADLINE_S)
+            connection = stack.enter_context(context.wrap_socket(plain, server_hostname=HOST, session=session))
+            connection.sendall(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert connection.recv(1024).startswith(b"HTTP/1.1 200")
+            session = connection.session
+        assert connection.session_reused
+        site.secret_file.write_text(ClusterSecret.create(time.time()).encode())
+        site.write_member_files()
+        site.issue("root")
+        assert texts(site.json("cluster status"), "untrusted_client").startswith("2 clients are connected")

@@ -20,6 +20,10 @@ class Certificate(NamedTuple):
     serial_number: int
     mark: str = ""
 
+    @property
+    def context(self) -> None:
+        """There is no CA, so the server does not track one."""
+
     def getpeercert(self, binary_form: bool = False):
         if binary_form:  # DER: a sequence whose first element is the signed part
             signed = repr(tuple(self)).encode()
