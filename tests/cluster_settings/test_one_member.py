@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 
 from kvorum.client import api
+from kvorum.node.apply.host import quota
 from kvorum.pb.operator_pb2 import ClusterSettings, Settings
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType
 from loadtest.harness.launcher import Kind, Server
@@ -53,6 +54,16 @@ def test_higher_quota_keeps_the_alarms_of_a_full_disk(in_process_member):
         raise_alarm(in_process_member, member_id)
     assert "NOSPACE is still active" in ctl(in_process_member, "cluster update --quota=8GiB").errors
     assert len(describe(in_process_member).alarms) == 2
+
+
+@pytest.mark.slow
+def test_full_disk_without_named_keyspaces_keeps_its_alarm_and_the_status_names_it(in_process_member, monkeypatch):
+    member = in_process_member
+    monkeypatch.setattr(quota, "RESERVE_BYTES", 1 << 60)
+    wait_for(lambda: f"Free space on the full disk of {member.name}" in ctl(member, "cluster status").out)
+    errors = ctl(member, "cluster update --quota=8GiB").errors
+    assert f"the disk of {member.name} is full" in errors and "Disarmed" not in errors
+    assert describe(member).alarms
 
 
 @pytest.mark.slow

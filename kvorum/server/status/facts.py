@@ -22,7 +22,7 @@ REPORTED_SERIES: Final = (
     *("kvorum_force_new_cluster", "kvorum_cluster_secret_usable", "etcd_network_known_peers"),
     *("kvorum_keyspaces", "kvorum_keyspaces_in_condition", "kvorum_keyspaces_caught_up_timestamp_seconds"),
     "kvorum_backup_silence_seconds",
-    *("kvorum_member_setting", "kvorum_cluster_setting"),
+    *("kvorum_member_setting", "kvorum_cluster_setting", "kvorum_disk_full"),
 )
 """The metrics that a member adds to its report for the console, whose other fields supply the remaining facts."""
 

@@ -252,8 +252,11 @@ class Cluster:
             )
             yield Problem("members_unknown", f"the members cannot be listed: {self._membership_error}", step)
         names = {member.id: member.label for member in self._members}
+        full_disks = ", ".join(member.label for member in self._members if member.is_disk_full)
         for member_id, alarm in sorted(self._newest.alarms):
             step = _ALARM_STEPS.get(alarm, "Run `kvorumctl alarm disarm`.")
+            if alarm == "NOSPACE" and full_disks:
+                step = f"Free space on the full disk of {full_disks}. Then run `kvorumctl alarm disarm`."
             subject = "the cluster" if member_id == "0" else names.get(member_id, member_id)
             yield Problem("alarm", f"{subject} has a {alarm} alarm", step, member_id, alarm)
         for member in self._members:
