@@ -15,7 +15,7 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.ctl.certificate_files import read_common_name
 from kvorum.ctl.declarative import report, writer
 from kvorum.ctl.declarative.live import LiveCluster, StepFailed
-from kvorum.ctl.declarative.model import InvalidFile, Plan, Stage, State
+from kvorum.ctl.declarative.model import ROOT, InvalidFile, Plan, Stage, State
 from kvorum.ctl.declarative.planner import Options, plan_apply
 from kvorum.ctl.declarative.reader import read_declaration
 from kvorum.ctl.session import Session, as_command_errors, create_client, to_command_error
@@ -66,7 +66,8 @@ async def apply(context: OperatorContext) -> None:
         declaration = read_declaration(data)
         connection = _Connection(context)
         state = await connection.read()
-        plan = plan_apply(declaration, state, Options(flags["prune"], flags["allow-over-quota"], _callers(session)))
+        options = Options(flags["prune"], flags["allow-over-quota"], _callers(session, state))
+        plan = plan_apply(declaration, state, options)
     warnings = [f"{source}, line {line}: {text}" for line, text in declaration.warnings]
     for warning in _abridged([*warnings, *map(report.note_text, plan.warnings)], MAX_WARNINGS):
         context.host.log(f"Warning: {warning}")
@@ -107,20 +108,27 @@ def _abridged(lines: list[str], limit: int) -> list[str]:
     return lines if len(lines) <= limit else [*lines[:limit], f"{len(lines) - limit} more are not shown"]
 
 
-def _callers(session: Session) -> frozenset[str]:
+def _callers(session: Session, state: State) -> frozenset[str]:
     """The names in the caller's login, token and certificate. Any of them may be the one that the server uses."""
     settings = session.client_kwargs
     if session.keyspace:
         return frozenset(filter(None, [settings["keyspace_user"]]))
     names = [settings["user"]]
     if settings["token"]:
-        import jwt  # a large import
-
-        with suppress(jwt.InvalidTokenError):  # A simple token does not contain a name.
-            names.append(jwt.decode(settings["token"], options={"verify_signature": False}).get("username"))
+        names += _token_owners(settings["token"], state)
     if settings["tls"] is not None and session.flags["cert"]:
         names.append(read_common_name(Path(session.flags["cert"])))
     return frozenset(filter(None, names))
+
+
+def _token_owners(token: str, state: State) -> list[str]:
+    """A simple token does not contain a name, so it may belong to any user with the root role."""
+    import jwt  # a large import
+
+    with suppress(jwt.InvalidTokenError):
+        if name := jwt.decode(token, options={"verify_signature": False}).get("username"):
+            return [name]
+    return [name for name, user in state.users.items() if ROOT in user.roles]
 
 
 async def _execute(cluster: LiveCluster, plan: Plan) -> None:
