@@ -71,7 +71,7 @@ class Receipt(_message.Message):
     def __init__(self, backup_id: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class Index(_message.Message):
-    __slots__ = ("backup_id", "timelines", "bases", "runs", "cluster_ids", "last_timeline", "last_base", "expired_ms", "eras", "doubt", "steady_since_ms")
+    __slots__ = ("backup_id", "timelines", "bases", "runs", "cluster_ids", "last_timeline", "last_base", "expired_ms", "eras", "doubt", "steady_since_ms", "tombstones")
     BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     TIMELINES_FIELD_NUMBER: _ClassVar[int]
     BASES_FIELD_NUMBER: _ClassVar[int]
@@ -83,6 +83,7 @@ class Index(_message.Message):
     ERAS_FIELD_NUMBER: _ClassVar[int]
     DOUBT_FIELD_NUMBER: _ClassVar[int]
     STEADY_SINCE_MS_FIELD_NUMBER: _ClassVar[int]
+    TOMBSTONES_FIELD_NUMBER: _ClassVar[int]
     backup_id: int
     timelines: _containers.RepeatedCompositeFieldContainer[Timeline]
     bases: _containers.RepeatedCompositeFieldContainer[Base]
@@ -94,7 +95,8 @@ class Index(_message.Message):
     eras: _containers.RepeatedCompositeFieldContainer[Era]
     doubt: Doubt
     steady_since_ms: int
-    def __init__(self, backup_id: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping[str, object]]]] = ..., bases: _Optional[_Iterable[_Union[Base, _Mapping[str, object]]]] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping[str, object]]]] = ..., cluster_ids: _Optional[_Iterable[int]] = ..., last_timeline: _Optional[int] = ..., last_base: _Optional[int] = ..., expired_ms: _Optional[int] = ..., eras: _Optional[_Iterable[_Union[Era, _Mapping[str, object]]]] = ..., doubt: _Optional[_Union[Doubt, _Mapping[str, object]]] = ..., steady_since_ms: _Optional[int] = ...) -> None: ...
+    tombstones: _containers.RepeatedCompositeFieldContainer[_operator_pb2.CatalogEntry]
+    def __init__(self, backup_id: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping[str, object]]]] = ..., bases: _Optional[_Iterable[_Union[Base, _Mapping[str, object]]]] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping[str, object]]]] = ..., cluster_ids: _Optional[_Iterable[int]] = ..., last_timeline: _Optional[int] = ..., last_base: _Optional[int] = ..., expired_ms: _Optional[int] = ..., eras: _Optional[_Iterable[_Union[Era, _Mapping[str, object]]]] = ..., doubt: _Optional[_Union[Doubt, _Mapping[str, object]]] = ..., steady_since_ms: _Optional[int] = ..., tombstones: _Optional[_Iterable[_Union[_operator_pb2.CatalogEntry, _Mapping[str, object]]]] = ...) -> None: ...
 
 class Era(_message.Message):
     __slots__ = ("start_ms", "offset_ms", "is_step")

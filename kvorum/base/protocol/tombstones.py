@@ -14,3 +14,11 @@ def tombstone_label(epoch: int) -> str:
 
 def is_tombstone(entry: CatalogEntry) -> bool:
     return entry.state == CatalogEntry.RETIRED and entry.replicator == tombstone_label(entry.epoch)
+
+
+def bare_tombstone(entry: CatalogEntry) -> CatalogEntry:
+    """The entry without its settings, for another cluster: nothing there would ever release its identities."""
+    bare = CatalogEntry()
+    bare.CopyFrom(entry)
+    bare.ClearField("settings")
+    return bare

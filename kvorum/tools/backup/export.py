@@ -26,6 +26,7 @@ from kvorum.base.etcd_files.writer import write_database
 from kvorum.base.protocol.identities import IDENTITIES_KEY
 from kvorum.base.runtime.durable_files import durable_file
 from kvorum.pb.etcd_log_pb2 import StoredLease
+from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.backup import layout
 from kvorum.tools.backup.interfaces import BackupError, Damage
 from kvorum.tools.backup.moment import Moment, Row
@@ -36,6 +37,7 @@ LAGGING_MS: Final = 1000
 
 _BUFFER_BYTES: Final = 1 << 20
 _PROGRESS_ROWS: Final = 256
+_NO_ROWS: Final = KeyspaceRows((), (), (), (), (), (), finished_compaction=-1, scheduled_compaction=-1)
 
 
 class OlderData(NamedTuple):
@@ -173,15 +175,20 @@ def _keyspace_rows(moment: Moment, on_progress: Callable[[], object]) -> Keyspac
     )
 
 
-def _cluster_buckets(default: Moment, named: Sequence[Moment], on_progress: Callable[[], object]) -> Iterator[Bucket]:
-    by_id = {moment.state.entry.id: moment for moment in sorted(named, key=lambda one: one.state.entry.id)}
+def _cluster_buckets(
+    default: Moment, named: Sequence[Moment], tombstones: Sequence[CatalogEntry], on_progress: Callable[[], object]
+) -> Iterator[Bucket]:
+    by_id = {moment.state.entry.id: moment for moment in named}
     if len(by_id) < len(named):
         raise BackupError("two keyspaces of different clusters have the same ID: export them with --keyspace")
-    created = max([default.state.keyspaces_created, *(keyspace_id & 0xFFFFFFFF for keyspace_id in by_id)])
+    names = {moment.timeline.name for moment in named}
+    entries = {entry.id: entry for entry in tombstones if entry.name not in names}
+    entries |= {keyspace_id: moment.state.entry for keyspace_id, moment in by_id.items()}
+    created = max([default.state.keyspaces_created, *(keyspace_id & 0xFFFFFFFF for keyspace_id in entries)])
     catalog = CatalogRows(
         created.to_bytes(4) if created > 0 else b"",
         default.state.entry.SerializeToString(),
-        {keyspace_id: moment.state.entry.SerializeToString() for keyspace_id, moment in by_id.items()},
+        {keyspace_id: entries[keyspace_id].SerializeToString() for keyspace_id in sorted(entries)},
         default.timeline.origin.SerializeToString(),
         default.state.cluster_settings.SerializeToString(),
     )
@@ -189,19 +196,26 @@ def _cluster_buckets(default: Moment, named: Sequence[Moment], on_progress: Call
         _keyspace_rows(default, on_progress),
         default.state.raft_term,
         catalog,
-        lambda keyspace_id: _keyspace_rows(by_id[keyspace_id], on_progress),
+        lambda keyspace_id: _keyspace_rows(by_id[keyspace_id], on_progress) if keyspace_id in by_id else _NO_ROWS,
         default.v2_rows() if default.has_v2_rows else None,
     )
 
 
-def write_snapshot(path: Path, moments: Sequence[Moment], is_cluster: bool, on_progress: Callable[[], object]) -> int:
+def write_snapshot(
+    path: Path,
+    moments: Sequence[Moment],
+    is_cluster: bool,
+    on_progress: Callable[[], object],
+    tombstones: Sequence[CatalogEntry] = (),
+) -> int:
     """Writes the moments to a snapshot file, which appears complete or not at all, and returns its size.
 
-    Raises OSError, BackupError, and any error of `on_progress`.
+    A cluster's file gets the `tombstones` of the names that have no moment. Raises OSError, BackupError, and any
+    error of `on_progress`.
     """
     first = moments[0]
     if is_cluster:
-        buckets = _cluster_buckets(first, moments[1:], on_progress)
+        buckets = _cluster_buckets(first, moments[1:], tombstones, on_progress)
     else:
         buckets = keyspace_file(_keyspace_rows(first, on_progress), first.state.entry if first.timeline.name else None)
     with durable_file(path, buffer_bytes=_BUFFER_BYTES) as file:

@@ -329,12 +329,21 @@ class ContinuousBackup:
             for recorder in self._recorders(cluster):
                 if recorder is not None and (description := cluster.describe(recorder.copy.id)) is not None:
                     recorder.on_poll(description, poll)
+                    if not recorder.copy.id and recorder.is_checked:
+                        self._record_tombstones(cluster, writer)
             await asyncio.sleep(POLL_S)
             try:
                 poll = await cluster.poll()
             except ReplicationError as error:
                 self.on_source_error(error)
                 poll = await self._open(cluster)
+
+    def _record_tombstones(self, cluster: Cluster, writer: Writer) -> None:
+        """They have no history: a cluster that is restored to any moment must not create what now lives elsewhere."""
+        if (tombstones := cluster.tombstones) != list(writer.index.tombstones):
+            del writer.index.tombstones[:]
+            writer.index.tombstones.extend(tombstones)
+            writer.on_index_changed()
 
     async def _report(self, cluster: Cluster, writer: Writer) -> NoReturn:
         while True:

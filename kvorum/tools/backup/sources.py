@@ -95,6 +95,11 @@ class Cluster:
     def named(self) -> list[Description]:
         return list(self._view.by_id.values()) if self._view is not None else []
 
+    @property
+    def tombstones(self) -> list[CatalogEntry]:
+        by_id = self._view.tombstones if self._view is not None else {}
+        return [by_id[copy_id] for copy_id in sorted(by_id)]
+
     def describe(self, copy_id: int) -> Description | None:
         """Returns a copy's description as of the last poll, or None if the cluster does not have it."""
         if not copy_id:

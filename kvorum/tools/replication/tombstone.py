@@ -34,6 +34,11 @@ async def leave_tombstone(cluster: CatalogClient, moved: CatalogEntry) -> None:
     await copy.change(entry, ChangeRequest.RETIRE, is_tombstone)
 
 
+def is_tombstone_for(entry: CatalogEntry, moved: CatalogEntry) -> bool:
+    """Returns whether `leave_tombstone` has created this copy for `moved`. It may be unfinished."""
+    return entry.id >> 32 == _nonce_for(moved)
+
+
 def _nonce_for(moved: CatalogEntry) -> int:
     """The upper half of the tombstone's ID, by which a later run recognizes it."""
     return int.from_bytes(blake2b(moved.id.to_bytes(8), digest_size=4).digest()) >> 1

@@ -17,6 +17,7 @@ from hashlib import blake2b
 from math import inf
 from typing import Final, NoReturn
 
+from kvorum.base.protocol.tombstones import bare_tombstone, is_tombstone
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, Description, ListRequest
 from kvorum.tools.source.catalog import CatalogClient, explain_unsupported
 from kvorum.tools.source.interfaces import Host, ReplicationError, WrongRole
@@ -61,7 +62,7 @@ class CatalogView:
 
     Invariants:
     - A poll updates all fields together, before it calls `on_change`. A failed poll leaves the view as it was.
-    - `by_id` and `_ids_by_name` hold the same copies.
+    - `by_id` and `_ids_by_name` hold the same copies. A tombstone is no copy, and only `tombstones` has it.
     - A stored description is replaced, never modified, so a caller may keep it.
     """
 
@@ -77,6 +78,8 @@ class CatalogView:
         self._now = asyncio.get_running_loop().time
         self.by_id: dict[int, Description] = {}
         self._ids_by_name: dict[str, set[int]] = {}
+        self.tombstones: dict[int, CatalogEntry] = {}
+        """By ID. A change replaces the dictionary."""
         self.default = Description()
         """The description of the default keyspace, which each poll reads before the catalog."""
         self.fingerprint = self.index = 0
@@ -137,10 +140,9 @@ class CatalogView:
             raise WrongRole(f"another cluster now responds as the {role}")
         catalog = await self._list(self.index if started_at < self._full_poll_at else 0)
         listed = {copy.entry.id: copy for copy in catalog.keyspaces}
-        if catalog.partial and (
-            catalog.header.member_id != self._member_id
-            or len(self.by_id) + sum(copy_id not in self.by_id for copy_id in listed) != catalog.total
-        ):
+        added = sum(copy_id not in self.by_id and copy_id not in self.tombstones for copy_id in listed)
+        hides_deletion = len(self.by_id) + len(self.tombstones) + added != catalog.total
+        if catalog.partial and (catalog.header.member_id != self._member_id or hides_deletion):
             catalog = await self._list(0)
             listed = {copy.entry.id: copy for copy in catalog.keyspaces}
         if catalog.header.cluster_id != default.header.cluster_id:
@@ -150,6 +152,7 @@ class CatalogView:
         self.default, self.fingerprint = default, fingerprint(default.entry)
         self.index, self._member_id = catalog.index, catalog.header.member_id
         self.polled_ms, self.polled_at = started_ms, started_at
+        self._merge_tombstones(listed, is_complete=not catalog.partial)
         for old, new in self._merge(listed, is_complete=not catalog.partial):
             self._on_change(old, new)
         self._next_poll.set()
@@ -160,18 +163,26 @@ class CatalogView:
 
         The result has the keyspaces of all pages, and the other fields of the first page.
         """
-        request = ListRequest(usage=True, changed_since=since)
+        request = ListRequest(usage=True, changed_since=since, tombstones=True)
         catalog, *later_pages = await self.cluster.list_pages(request, retry=False)
         for page in later_pages:
             catalog.keyspaces.extend(page.keyspaces)
         return catalog
+
+    def _merge_tombstones(self, listed: dict[int, Description], *, is_complete: bool) -> None:
+        found = {copy_id: copy.entry for copy_id, copy in listed.items() if is_tombstone(copy.entry)}
+        if not is_complete:
+            found |= {copy_id: entry for copy_id, entry in self.tombstones.items() if copy_id not in listed}
+        if found.keys() != self.tombstones.keys():
+            self.tombstones = {copy_id: bare_tombstone(entry) for copy_id, entry in found.items()}
 
     def _merge(
         self, listed: dict[int, Description], *, is_complete: bool
     ) -> list[tuple[Description | None, Description | None]]:
         """Stores the listed copies, and returns the old and new description of each one that has changed."""
         changes: list[tuple[Description | None, Description | None]] = []
-        for copy_id in self.by_id.keys() - listed.keys() if is_complete else ():
+        missing = self.by_id.keys() - listed.keys() if is_complete else set()
+        for copy_id in missing | (self.by_id.keys() & self.tombstones.keys()):
             removed = self.by_id.pop(copy_id)
             ids = self._ids_by_name[removed.entry.name]
             ids.remove(copy_id)
@@ -179,7 +190,7 @@ class CatalogView:
                 del self._ids_by_name[removed.entry.name]
             changes.append((removed, None))
         for copy_id, copy in listed.items():
-            if (old := self.by_id.get(copy_id)) is None or old != copy:
+            if copy_id not in self.tombstones and (old := self.by_id.get(copy_id)) != copy:
                 new = self.by_id[copy_id] = Description()
                 new.CopyFrom(copy)  # A part of a protobuf message would retain the memory of the whole.
                 self._ids_by_name.setdefault(new.entry.name, set()).add(copy_id)

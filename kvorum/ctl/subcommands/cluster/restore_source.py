@@ -105,7 +105,7 @@ class BackupSource:
             with ProgressBar("exporting", 0) as progress:
                 self._backup.on_read = progress.advance
                 async with replay_cluster(self._backup, target, path.parent, warnings.append) as moments:
-                    await write_interruptibly(path, moments, True, progress)
+                    await write_interruptibly(self._backup, path, moments, True, progress)
             log_warnings(warnings)
             at = format_time(moment_ms(moments, target))
             log(f"The backup has revision {moments[0].revision}, and nothing newer than {at}")

@@ -265,7 +265,7 @@ async def export(session: Session, backup: Backup) -> None:
         backup.on_read = progress.advance
         async with replay as moments:
             is_replaced = path.exists()
-            size = await write_interruptibly(path, moments, is_cluster, progress)
+            size = await write_interruptibly(backup, path, moments, is_cluster, progress)
     lines = [f"Exported {keyspace_label(moment.timeline.name)}: {moment.explanation}\n" for moment in moments]
     keyspaces = [
         {
@@ -294,7 +294,9 @@ async def export(session: Session, backup: Backup) -> None:
     _show(session, "".join(lines), fields)
 
 
-async def write_interruptibly(path: Path, moments: Sequence[Moment], is_cluster: bool, progress: ProgressBar) -> int:
+async def write_interruptibly(
+    backup: Backup, path: Path, moments: Sequence[Moment], is_cluster: bool, progress: ProgressBar
+) -> int:
     """Writes the snapshot in a thread, and returns its size. A signal stops it and removes the partial file."""
     signals: list[None] = []
 
@@ -305,6 +307,7 @@ async def write_interruptibly(path: Path, moments: Sequence[Moment], is_cluster:
 
     try:
         with on_first_signal(lambda: signals.append(None)):
-            return await asyncio.to_thread(write_snapshot, path, moments, is_cluster, on_progress)
+            tombstones = backup.index.tombstones
+            return await asyncio.to_thread(write_snapshot, path, moments, is_cluster, on_progress, tombstones)
     except OSError as error:
         raise CommandFailed(f"could not save the snapshot: {format_os_error(error)}") from None

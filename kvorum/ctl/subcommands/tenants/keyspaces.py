@@ -17,7 +17,7 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.revision_bump import bump_from_flags, bump_notice
 from kvorum.base.durations import format_duration
 from kvorum.base.etcd_files import checksum
-from kvorum.base.protocol.tombstones import is_tombstone
+from kvorum.base.protocol.tombstones import bare_tombstone, is_tombstone
 from kvorum.base.quoting import quoted
 from kvorum.ctl.keyspace_commands import REMOVALS, SETTINGS, TENANT_SETTINGS
 from kvorum.ctl.subcommands.copying import replica_all
@@ -31,9 +31,11 @@ from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.tools.replication.move import Move
 from kvorum.tools.replication.settings import update_settings
+from kvorum.tools.replication.standby.plan import has_moved_away
 from kvorum.tools.replication.standby.switch import with_shared_progress
+from kvorum.tools.replication.tombstone import leave_tombstone
 from kvorum.tools.source.catalog import SERVING, CatalogClient, NameTaken
-from kvorum.tools.source.interfaces import Fenced, KeyspacesUnsupported, ReplicationError
+from kvorum.tools.source.interfaces import Fenced, KeyspacesUnsupported, ReplicationError, TransientError
 from kvorum.tools.source.operator_client import state_name
 from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 
@@ -229,11 +231,26 @@ async def delete(context: OperatorContext) -> None:
     await context.confirm(
         "Keyspace {name} ({state}, {keys} keys, {size}) will be deleted with its leases and users.".format(**readable)
     )
+    if len(copies) == 1 and has_moved_away(chosen[0].entry):
+        await _keep_name_reserved(context, chosen[0].entry)
     await context.keyspaces.delete(chosen[0].entry)
     if chosen[0].entry.state in SERVING:  # otherwise the names belong to another copy
         await context.keyspaces.delete_tombstones(name)  # from before it came back by a cutover or an import
         _warn_released(context, chosen[0].entry.settings.common_names)
     context.session.write(f"Keyspace {name} deleted\n")
+
+
+async def _keep_name_reserved(context: OperatorContext, moved: CatalogEntry) -> None:
+    """Leaves the tombstone that a move with --keep-source or a cutover has not. A full disk only causes a warning."""
+    try:
+        await leave_tombstone(context.keyspaces, bare_tombstone(moved))
+    except TransientError:
+        raise
+    except ReplicationError as error:
+        context.host.log(
+            f"Warning: cannot record that the keyspace has moved away: {error}. Remove it from this cluster's file, "
+            "or `cluster apply` creates an empty one."
+        )
 
 
 def _warn_released(context: OperatorContext, common_names: Iterable[str]) -> None:

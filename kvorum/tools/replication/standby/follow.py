@@ -17,7 +17,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
@@ -28,6 +28,7 @@ from kvorum.tools.replication.importing import Importer
 from kvorum.tools.replication.standby.keyspace import BACKOFF_MAX_S, Activity, KeyspaceFollower, Standby, prefixed
 from kvorum.tools.replication.standby.reports import Reporter
 from kvorum.tools.replication.standby.results import DEFAULT
+from kvorum.tools.replication.tombstone import is_tombstone_for, leave_tombstone
 from kvorum.tools.source.catalog import SERVING, CatalogClient
 from kvorum.tools.source.interfaces import (
     Host,
@@ -43,6 +44,7 @@ from kvorum.tools.source.view import CatalogView, require_two_clusters
 SOURCE_POLL_S: Final = 0.25
 TARGET_POLL_S: Final = 0.4
 SUMMARY_S: Final = 0.5
+TOMBSTONE_RETRY_S: Final = 30.0
 EXIT_DELAY_S: Final = 3.0
 """All replicas must have been promoted for this long before the command exits. Until a move has deleted its source, it
 looks like the cutover of a cluster with one keyspace."""
@@ -150,7 +152,29 @@ class ClusterFollower:
         # The keyspaces with unreplicated writes start first.
         for name in sorted({*source.names, *target.names}, key=self._is_caught_up):
             self._notify(name)
-        await run_with_background(self._supervise(), self._reporter.run())
+        await run_with_background(self._supervise(), self._reporter.run(), self._follow_tombstones())
+
+    async def _follow_tombstones(self) -> NoReturn:
+        """Copies the tombstones of keyspaces that have no replica here, as after a move that preceded the seeding.
+
+        Otherwise `cluster apply` would create those keyspaces here after a failover.
+        """
+        while True:
+            await self._target.refreshed()
+            recorded = {entry.name for entry in self._target.tombstones.values()}
+            try:
+                for tombstone in self._source.tombstones.values():
+                    if tombstone.name not in recorded and self._has_only_moved(tombstone):
+                        await leave_tombstone(self._target.cluster, tombstone)
+                        recorded.add(tombstone.name)
+            except ReplicationError as error:
+                self._host.log(f"Warning: cannot record that a keyspace has moved away: {error}")
+                await asyncio.sleep(TOMBSTONE_RETRY_S)
+
+    def _has_only_moved(self, tombstone: CatalogEntry) -> bool:
+        """Returns whether neither cluster has a copy of its name, apart from an unfinished copy of the tombstone."""
+        is_free_here = all(is_tombstone_for(copy.entry, tombstone) for copy in self._target.copies(tombstone.name))
+        return is_free_here and not self._source.copies(tombstone.name)
 
     def _is_caught_up(self, name: str) -> bool:
         """Returns whether the target has a copy at the revision of each of the source's copies of this name."""

@@ -26,6 +26,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from kvorum.base.backoff import Backoff
+from kvorum.base.protocol.tombstones import bare_tombstone
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Description, Progress, Settings
 from kvorum.tools.replication.checks import CheckedPair, check_pair
 from kvorum.tools.replication.claim import Claim
@@ -258,15 +259,11 @@ class KeyspaceFollower:
         self._host.log(f"Deleted the replica {entry.id:x}, whose source was deleted, moved or replaced")
 
     async def _copy_tombstone(self, replica: CatalogEntry) -> None:
-        """If the replica's keyspace has moved away, `cluster apply` must not create it here after a failover either.
-
-        The copy has no settings, because nothing would release its identities when the source does.
-        """
+        """If the replica's keyspace has moved away, `cluster apply` must not create it here after a failover either."""
         for tombstone in await self._source.cluster.tombstones(self._name):
             if tombstone.lineage == replica.lineage and tombstone.epoch >= replica.epoch:
-                tombstone.ClearField("settings")
                 try:
-                    await leave_tombstone(self._target.cluster, tombstone)
+                    await leave_tombstone(self._target.cluster, bare_tombstone(tombstone))
                 except TransientError:
                     raise
                 except ReplicationError as error:  # Under NOSPACE, the replica's deletion matters more.

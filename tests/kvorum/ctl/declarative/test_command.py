@@ -12,11 +12,12 @@ from kvorum.ctl.declarative.live import LiveCluster
 from kvorum.ctl.declarative.writer import export
 from kvorum.errors import Code
 from kvorum.node.apply.machine.alarms import ALL_KEYSPACES
-from kvorum.pb.rpc_pb2 import AlarmRequest
+from kvorum.pb.rpc_pb2 import AlarmRequest, AuthenticateRequest
 from tests.auth import enable_auth
 from tests.identities.site import Site
 from tests.kvorum.ctl.declarative.states import EMPTY, random_state, with_keyspaces_of
 from tests.kvorum.ctl.in_process import ctl
+from tests.kvorum.tools.backup.live import following, offline, timelines, wait_for_revision
 from tests.kvorum.utl.commands import save
 from tests.ops.restoring import restored
 from tests.seeds import rounds, seed
@@ -231,6 +232,55 @@ def test_move_from_a_full_cluster_keeps_the_retired_copy_until_a_tombstone_can_r
         db.disarm()
         succeed(member, move)
         assert [copy.state for copy in db.keyspaces()] == ["moved"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_full", [False, True])
+def test_deleting_the_copy_that_a_move_has_kept_leaves_a_tombstone_unless_the_disk_is_full(member, command, is_full):
+    line = command("keyspaces: {shop: {common-name: app}}")
+    succeed(member, line)
+    with start_in_process() as other, member.client() as db:
+        succeed(member, f"keyspace move shop --to={other.address} --freeze-timeout=30s --keep-source")
+        if is_full:
+            db.call(api.ALARM, AlarmRequest(action=AlarmRequest.ACTIVATE, alarm="NOSPACE", memberID=ALL_KEYSPACES))
+        deleted = ctl(member, "keyspace delete shop --yes")
+        assert deleted.status == 0 and ("cannot record" in deleted.errors) == is_full
+        assert [(copy.state, copy.settings.common_names) for copy in db.keyspaces()] == [("moved", ())] * (not is_full)
+
+
+@pytest.mark.full
+@pytest.mark.live
+def test_continuous_backup_has_tombstones_except_for_a_moment_before_the_move(member, command, tmp_path):
+    backup = tmp_path / "backup"
+    succeed(member, command("keyspaces: {early: , late: , kept: }"))
+    with start_in_process() as other, member.client() as db:
+        succeed(member, f"keyspace move early --to={other.address} --freeze-timeout=30s")
+        with following(backup, f"--endpoints={member.address}"):
+            wait_for_revision(backup, 1, "late")
+            before = db.put("k", "1").revision
+            wait_for_revision(backup, before)
+            wait_for_revision(backup, db.put("k", "2").revision)
+            succeed(member, f"keyspace move late --to={other.address} --freeze-timeout=30s")
+            wait_for(lambda: timelines(backup, "late")[-1].is_removed)
+    for number, (flags, late) in enumerate((("", "moved"), (f"--to-revision={before}", "retired"))):
+        offline(f"export --from={backup} {flags} {tmp_path}/{number}.db")
+        with restored(tmp_path / f"{number}.db", tmp_path / str(number)) as (copy, _), copy.client() as db:
+            assert {one.name: one.state for one in db.keyspaces()} == {
+                "early": "moved",
+                "late": late,
+                "kept": "retired",
+            }
+
+
+def test_prune_keeps_a_caller_whose_token_has_no_name(member, command):
+    succeed(member, command("users: {alice: {roles: [root]}, bob: }"))
+    with member.client() as db:
+        db.change_password("alice", "own")
+        enable_auth(db, "secret")
+        token = db.call(api.AUTHENTICATE, AuthenticateRequest(name="alice", password="own")).token
+    succeed(member, command("users: {}", f"--prune --auth-jwt-token={token}"))
+    with member.client(user="root", password="secret") as db:
+        assert db.users() == ("alice", "root")
 
 
 def test_client_creates_lists_and_updates_keyspaces(member):

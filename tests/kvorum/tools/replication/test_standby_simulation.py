@@ -557,3 +557,15 @@ def test_command_for_all_keyspaces_recovers_from_a_fault_at_each_write(clusters,
         for step in writes[(seed + Operator.FAULTS.index(fault)) % min(4, len(writes)) :: 4]:
             print(f"{seed=} {step=}")
             simulate(scenario(clusters, seed, {step: fault}))
+
+
+@pytest.mark.slow
+@simulated
+async def test_standby_gets_the_tombstone_of_a_keyspace_that_moved_before_it_was_seeded(clusters):
+    world = StandbyWorld(clusters, "ab")
+    mover = Operator(world, target=world.third)
+    await mover._mover("b", mover.host).run(keep_source=False)
+    operator = await following(world)
+    world.assert_replicated("a")
+    assert not world.target.entries("b") and len(world.target.entries("b", tombstones=True)) == 1
+    await operator.stop()
