@@ -13,6 +13,7 @@ from typing import Any, Final
 import orjson
 
 from kvorum.base.protocol import methods
+from kvorum.base.protocol.keyspaces import ROUTES
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.exchange import TEXT, Exchange, Request
@@ -45,7 +46,8 @@ class WaitingPorts:
         """`unary` are the calls that clients may make nevertheless. `peers` serves the peer listeners, if any."""
         # A stream is rejected at its headers, so unary methods are served as streams too and no body is read.
         paths = [path for paths in methods.BY_SERVICE.values() for path in paths if path not in unary]
-        streams = dict.fromkeys(paths, self.reject_stream)
+        named_paths = [ROUTES + path for path in paths]
+        streams = dict.fromkeys([*paths, *named_paths], self.reject_stream)
         clients = Server(unary=unary, streams=streams, limits=LIMITS, http1=self, http2=self, is_ready=lambda: False)
         servers = {ListenerKind.METRICS: Server(unary={}, streams={}, http1=self)}
         if peers is not None:

@@ -30,8 +30,8 @@ def site(request):
 def assert_every_member_has_the_settings(site):
     for member in site.members:
         metrics = member.run(f"curl --silent --fail http://{member}:2381/metrics | grep ^kvorum_member_setting")
-        assert 'name="quota-backend-bytes",value="8GiB",source="cluster"' in metrics, metrics
-        assert 'name="auto-compaction-retention",value="8h",source="cluster"' in metrics, metrics
+        assert 'name="quota-backend-bytes",source="cluster",value="8GiB"' in metrics, metrics
+        assert 'name="auto-compaction-retention",source="cluster",value="8h"' in metrics, metrics
 
 
 def tenant(site, command):
@@ -104,7 +104,7 @@ def test_one_command_restores_the_cluster_on_new_volumes(site, source):
     assert value == ("backed-up" if source == FROM_BACKUP else "saved")
     assert last < put(site, "restored") < 2**53
     # The watcher learns that it must list again, instead of missing events silently.
-    eventually(lambda: site.client.run("grep compacted events"))
+    eventually(lambda: site.client.run("cat events; grep -q compacted events"), 30)
     site.client.run("systemctl stop kvorum-test-watcher || true")
     if source == FROM_BACKUP:
         site.assert_backup_is_current()

@@ -4,8 +4,11 @@ import json
 import shutil
 import subprocess
 
+import grpc
 import pytest
 
+from kvorum.base.protocol import methods
+from kvorum.base.protocol.keyspaces import ANY_EPOCH, path_prefix
 from tests import commands
 from tests.damage.faults import fingerprint
 from tests.node.corruption import corrupt_a_value
@@ -240,3 +243,18 @@ def test_wiped_member_that_lists_only_itself_creates_no_second_cluster(tmp_path)
         first.restart_empty()
         first.wait_until_waiting("add that member to --join")
         assert "add that member to --join" in cluster.ctl("cluster init --wait=0s", first, status=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prefix", ["", path_prefix(0xAB00000001, 1), path_prefix(0xAB00000001, ANY_EPOCH)])
+def test_waiting_member_is_unavailable_for_the_calls_of_every_keyspace(tmp_path, prefix):
+    """A client or proxy retries that elsewhere, whereas UNIMPLEMENTED would end a tenant's watch for good."""
+    with machines(tmp_path, 1, secure=False) as cluster:
+        (member,) = cluster.members
+        member.launch()
+        member.wait_until_waiting(NO_CLUSTER)
+        with grpc.insecure_channel(member.address) as channel:
+            for path in (methods.PUT, methods.RANGE, methods.WATCH, methods.KEEP_ALIVE, methods.OPERATOR_DESCRIBE):
+                with pytest.raises(grpc.RpcError) as failure:
+                    channel.unary_unary(prefix + path)(b"", timeout=DEADLINE_S)
+                assert failure.value.code() == grpc.StatusCode.UNAVAILABLE, path

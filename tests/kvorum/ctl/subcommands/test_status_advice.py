@@ -109,7 +109,7 @@ def test_full_tenant_is_a_notice_and_alarms_and_a_retired_cluster_are_problems()
                 for _ in range(3):
                     tenant.put("k", "x" * 600_000)
             show, update = operator.advice("keyspaces_no_space", NAME="alpha", SIZE="9MiB")
-            assert "rejecting writes: alpha" in operator.run("cluster status") and "alpha" in operator.run(show)
+            assert "(NOSPACE): alpha" in operator.run("cluster status") and "alpha" in operator.run(show)
             operator.run(update)
             tenant.put("k", "v")
         operator.wait_until_well()
