@@ -14,6 +14,22 @@ class AddPatternRequest(_message.Message):
     name: str
     def __init__(self, name: _Optional[str] = ...) -> None: ...
 
+class AddWithRolesRequest(_message.Message):
+    __slots__ = ("name", "password", "options", "hashedPassword", "is_pattern", "roles")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PASSWORD_FIELD_NUMBER: _ClassVar[int]
+    OPTIONS_FIELD_NUMBER: _ClassVar[int]
+    HASHEDPASSWORD_FIELD_NUMBER: _ClassVar[int]
+    IS_PATTERN_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    password: str
+    options: _auth_pb2.UserAddOptions
+    hashedPassword: str
+    is_pattern: bool
+    roles: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, name: _Optional[str] = ..., password: _Optional[str] = ..., options: _Optional[_Union[_auth_pb2.UserAddOptions, _Mapping[str, object]]] = ..., hashedPassword: _Optional[str] = ..., is_pattern: _Optional[bool] = ..., roles: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class GrantPerUserRequest(_message.Message):
     __slots__ = ("name", "perm")
     NAME_FIELD_NUMBER: _ClassVar[int]

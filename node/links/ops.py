@@ -160,6 +160,9 @@ class Op(IntEnum):
         capability="cluster-settings",
         waits_for=CALLER | QUEUE,
     )
+    USER_ADD_WITH_ROLES = _identity_change(
+        61, methods.USER_ADD_WITH_ROLES, GROWS_USERS, holds=ACCOUNT, needs="cluster-settings"
+    )
 
     # served by apply, never logged
     RANGE = OpSpec(64, NO_TIMEOUT, methods.RANGE, "Range")

@@ -11,7 +11,7 @@ from google.protobuf.text_encoding import CEscape
 
 from kvorum.node.links.requests import Op
 from kvorum.pb import rpc_pb2
-from kvorum.pb.identity_pb2 import AddPatternRequest, GrantPerUserRequest, RevokePerUserRequest
+from kvorum.pb.identity_pb2 import AddPatternRequest, AddWithRolesRequest, GrantPerUserRequest, RevokePerUserRequest
 from kvorum.pb.operator_pb2 import (
     EditRevocationsRequest,
     EnableIdentitiesRequest,
@@ -29,6 +29,7 @@ MAX_KEY_BYTES: Final = 300
 
 _OWN_REQUESTS: Final[dict[Op, type[Message]]] = {
     Op.USER_ADD_PATTERN: AddPatternRequest,
+    Op.USER_ADD_WITH_ROLES: AddWithRolesRequest,
     Op.ROLE_GRANT_PER_USER: GrantPerUserRequest,
     Op.ROLE_REVOKE_PER_USER: RevokePerUserRequest,
     Op.REVOKE_CERTIFICATES: RevokeRequest,

@@ -250,6 +250,7 @@ REQUESTS = {
     **dict.fromkeys((methods.WATCH, methods.OPERATOR_WATCH), rpc.WatchRequest(create_request={"key": b"k"})),
     methods.TXN: rpc.TxnRequest(success=[{"request_put": {"key": b"k"}}]),
     methods.USER_ADD_PATTERN: identity_pb2.AddPatternRequest(name="*"),
+    methods.USER_ADD_WITH_ROLES: identity_pb2.AddWithRolesRequest(name="x*", is_pattern=True),
     methods.CLIENTS_REPORT: clients_pb2.ProxyReport(status={"address": "a", "has_stopped": True}),
 }
 STREAMS = {*methods.STREAMING, methods.OPERATOR_WATCH, methods.OPERATOR_SNAPSHOT, methods.CLIENTS_REPORT}

@@ -99,7 +99,7 @@ def test_json_gateway_paths_match_the_etcd_v3_api() -> None:
 def test_rpc_table_lists_every_unary_and_streaming_method() -> None:
     kinds = {f"/{service}/{method}": kind for service, (method, _, _, kind, *_) in expected_methods()}
     kinds["/kvorum.Storage/Usage"] = "unary"
-    for name in ("UserAddPattern", "RoleGrantPerUser", "RoleRevokePerUser"):
+    for name in ("UserAddPattern", "UserAddWithRoles", "RoleGrantPerUser", "RoleRevokePerUser"):
         kinds[f"/kvorum.Identity/{name}"] = "unary"
     assert sorted(methods.UNARY) == sorted(path for path, kind in kinds.items() if kind == "unary")
     assert sorted(methods.STREAMING) == sorted(path for path, kind in kinds.items() if kind != "unary")

@@ -93,6 +93,7 @@ HEALTH_WATCH: Final = _rpc("/grpc.health.v1.Health/Watch", streaming=True)
 USAGE: Final = _rpc("/kvorum.Storage/Usage", idempotent=True)
 
 USER_ADD_PATTERN: Final = _rpc("/kvorum.Identity/UserAddPattern")
+USER_ADD_WITH_ROLES: Final = _rpc("/kvorum.Identity/UserAddWithRoles")
 ROLE_GRANT_PER_USER: Final = _rpc("/kvorum.Identity/RoleGrantPerUser")
 ROLE_REVOKE_PER_USER: Final = _rpc("/kvorum.Identity/RoleRevokePerUser")
 

@@ -144,11 +144,14 @@ class AccessPlanner:
     def _plan_new_user(self, name: str, declared: DeclaredUser) -> None:
         is_pattern, no_password = bool(declared.is_pattern), bool(declared.no_password)
         change = Change("add", "user", name, after="pattern" if is_pattern else "no password" if no_password else None)
-        self._add(change, Stage.ADD_USERS, AddUser(name, is_pattern, no_password))
+        first_roles = frozenset[str]()
         shadowed = [pattern for pattern in self._patterns if name.startswith(pattern[:-1])]
         if shadowed and self._state.auth_enabled:
-            text = f"it replaces the pattern {quoted(max(shadowed, key=len))} for its clients, whose watches may end"
+            text = f"it replaces the pattern {quoted(max(shadowed, key=len))} for its clients"
             self._plan.warnings.append(Note("user", name, text))
+            first_roles = declared.roles or frozenset()
+        stage = Stage.ADD_PATTERNS if is_pattern else Stage.ADD_USERS
+        self._add(change, stage, AddUser(name, is_pattern, no_password, first_roles))
 
     def _user_error(self, name: str, declared: DeclaredUser, current: User | None) -> str | None:
         subject = f"user {quoted(name)}"
@@ -173,7 +176,8 @@ class AccessPlanner:
             elif name in self._protected:
                 self._plan.skipped.append(Note("user", name, "it is the caller"))
             else:
-                self._add(Change("remove", "user", name), Stage.DELETE_USERS, DeleteUser(name))
+                stage = Stage.DELETE_PATTERNS if self._state.users[name].is_pattern else Stage.DELETE_USERS
+                self._add(Change("remove", "user", name), stage, DeleteUser(name))
 
 
 def _owner_text(name: str) -> str:

@@ -12,6 +12,7 @@ from typing import Final
 from kvorum import AsyncClient
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed, format_os_error
 from kvorum.base.cli.progress_bar import ProgressBar
+from kvorum.base.quoting import quoted
 from kvorum.ctl.certificate_files import read_common_name
 from kvorum.ctl.declarative import report, writer
 from kvorum.ctl.declarative.live import LiveCluster, StepFailed
@@ -77,6 +78,8 @@ async def apply(context: OperatorContext) -> None:
     is_applied = not (flags["dry-run"] or flags["check"])
     if is_applied:
         await _execute(connection.cluster, plan)
+    if names := ", ".join(_abridged(list(map(quoted, connection.cluster.added_without_roles)), MAX_WARNINGS)):
+        context.host.log(f"Warning: a server is older than 0.33.0, so watches may have ended for {names}")
     has_stored_settings = is_applied and plan.steps[Stage.CLUSTER]  # which has reported the overrides
     if declaration.cluster.lines and connection.default is not None and not has_stored_settings:
         await report_overrides(context, connection.default.cluster_settings)

@@ -40,6 +40,7 @@ _ACCESS: Final[dict[int, Access]] = {
 _USER_GET: Final = api.Method(api.USER_GET.path, rpc.AuthUserGetRequest, identity.UserGetResponse)
 _ROLE_GET: Final = api.Method(api.ROLE_GET.path, rpc.AuthRoleGetRequest, identity.RoleGetResponse)
 _ADD_PATTERN: Final = api.Method(methods.USER_ADD_PATTERN, identity.AddPatternRequest, rpc.AuthUserAddResponse)
+_ADD_WITH_ROLES: Final = api.Method(methods.USER_ADD_WITH_ROLES, identity.AddWithRolesRequest, rpc.AuthUserAddResponse)
 _GRANT_PER_USER: Final = api.Method(
     methods.ROLE_GRANT_PER_USER, identity.GrantPerUserRequest, rpc.AuthRoleGrantPermissionResponse
 )
@@ -69,6 +70,8 @@ class LiveCluster:
     def __init__(self, client: AsyncClient, update_cluster: Callable[[ClusterSettings], Awaitable[object]]) -> None:
         self._client = client
         self._update_cluster = update_cluster
+        self.added_without_roles: list[str] = []
+        """The users that have replaced a pattern before they had their roles, as at an earlier release."""
 
     # The state.
 
@@ -144,11 +147,8 @@ class LiveCluster:
                 await client.delete_role(role)
             case model.SetPermission():
                 await self._set_permission(step)
-            case model.AddUser(user, is_pattern=True):
-                await client.call(_ADD_PATTERN, identity.AddPatternRequest(name=user))
-            case model.AddUser(user, no_password=no_password):
-                # An empty password would admit anyone at etcd, and a user without one can never get one.
-                await client.add_user(user, None if no_password else secrets.token_hex(32))
+            case model.AddUser():
+                await self._add_user(step)
             case model.DeleteUser(user):
                 await client.delete_user(user)
             case model.GrantRole(user, role):
@@ -157,6 +157,35 @@ class LiveCluster:
                 await client.revoke_role(user, role)
             case _:
                 assert_never(step)
+
+    async def _add_user(self, step: model.AddUser) -> None:
+        # An empty password would admit anyone at etcd, and a user without one can never get one.
+        password = None if step.no_password or step.is_pattern else secrets.token_hex(32)
+        if step.roles and await self._add_with_roles(step, password):
+            return
+        if step.is_pattern:
+            await self._client.call(_ADD_PATTERN, identity.AddPatternRequest(name=step.user))
+        else:
+            await self._client.add_user(step.user, password)
+        if step.roles:
+            self.added_without_roles.append(step.user)
+
+    async def _add_with_roles(self, step: model.AddUser, password: str | None) -> bool:
+        """Returns False if a member or proxy is too old for that."""
+        request = identity.AddWithRolesRequest(
+            name=step.user,
+            password=password,
+            options={"no_password": password is None},
+            is_pattern=step.is_pattern,
+            roles=sorted(step.roles),
+        )
+        try:
+            await self._client.call(_ADD_WITH_ROLES, request)
+        except EtcdError as error:
+            if error.code == Code.UNIMPLEMENTED or "requires an upgrade" in error.message:
+                return False
+            raise
+        return True
 
     async def _create_keyspace(self, name: str, settings: KeyspaceSettings) -> None:
         try:

@@ -146,6 +146,8 @@ class AddUser:
     user: str
     is_pattern: bool
     no_password: bool
+    roles: frozenset[str] = frozenset()
+    """Those that it needs at once, because it replaces a pattern. It also has a GrantRole for each."""
 
 
 @dataclass(frozen=True)
@@ -180,7 +182,10 @@ class Stage(Enum):
     ADD_ROLES = auto()
     GRANT_PERMISSIONS = auto()
     ADD_USERS = auto()
+    ADD_PATTERNS = auto()
+    """Patterns come after users and go before them, so that a name never passes through a pattern on its way."""
     GRANT_ROLES = auto()
+    DELETE_PATTERNS = auto()
     DELETE_USERS = auto()
     """It precedes the revocations, so that a name falls back to its pattern before its roles lose anything."""
     REVOKE = auto()

@@ -29,6 +29,7 @@ from kvorum.errors import Code
 from kvorum.pb import election_pb2, lock_pb2, operator_pb2, usage_pb2
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
+from kvorum.pb.identity_pb2 import AddWithRolesRequest
 from kvorum.server.audit.log import Line
 from kvorum.server.audit.outcome import DELETE, TXN, Outcome
 
@@ -425,6 +426,10 @@ _DESCRIBERS: Final[dict[str, tuple[Any, _Describer]]] = {
     methods.ROLE_GRANT_PERMISSION: (rpc.AuthRoleGrantPermissionRequest, _permission),
     methods.ROLE_REVOKE_PERMISSION: (rpc.AuthRoleRevokePermissionRequest, _permission),
     methods.USER_ADD_PATTERN: (rpc.AuthUserAddRequest, _NAME),
+    methods.USER_ADD_WITH_ROLES: (
+        AddWithRolesRequest,
+        _details(name=lambda request: request.name, role=lambda request: ",".join(request.roles)),
+    ),
     methods.ROLE_GRANT_PER_USER: (rpc.AuthRoleGrantPermissionRequest, _permission),
     methods.ROLE_REVOKE_PER_USER: (rpc.AuthRoleRevokePermissionRequest, _permission),
     methods.OPERATOR_REVOKE: (

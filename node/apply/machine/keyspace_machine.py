@@ -20,7 +20,13 @@ from kvorum.node.apply.machine.lessor import ATTACHED_TABLE, CHECKPOINT_TABLE, L
 from kvorum.node.apply.machine.parking import WriteQueue
 from kvorum.node.apply.machine.replica import Replica
 from kvorum.node.apply.mvcc import steps
-from kvorum.node.apply.mvcc.database import CATALOG_FORMAT, IDENTITIES_FORMAT, REVOKED_NAMES_FORMAT, USERS_FORMAT
+from kvorum.node.apply.mvcc.database import (
+    CATALOG_FORMAT,
+    IDENTITIES_FORMAT,
+    REVOKED_NAMES_FORMAT,
+    SETTINGS_FORMAT,
+    USERS_FORMAT,
+)
 from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.apply.mvcc.txn import REVOKE_ROWS
@@ -38,7 +44,7 @@ from kvorum.node.links.requests import (
     Op,
     pack_user,
 )
-from kvorum.pb.identity_pb2 import UserChangePasswordResponse, UserDeleteResponse
+from kvorum.pb.identity_pb2 import AddWithRolesRequest, UserChangePasswordResponse, UserDeleteResponse
 from kvorum.pb.internal_pb2 import Login
 from kvorum.pb.operator_pb2 import Description, EditRevocationsRequest, EnableRevokedNamesRequest
 from kvorum.pb.rpc_pb2 import (
@@ -267,6 +273,8 @@ class KeyspaceMachine(Account):
         self._context.require_format(IDENTITIES_FORMAT if self.users.identities.enabled else USERS_FORMAT)
         if request in (EditRevocationsRequest, EnableRevokedNamesRequest):
             self._context.require_format(REVOKED_NAMES_FORMAT)
+        if request is AddWithRolesRequest:  # so that an earlier release rejects the store, rather than the log entry
+            self._context.require_format(SETTINGS_FORMAT)
         self._notify_access_change()
         if isinstance(parsed, AuthUserDeleteRequest) and not parsed.name.endswith("*"):
             return (

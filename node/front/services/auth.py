@@ -30,7 +30,7 @@ from kvorum.node.front.services.kv import parsing, read_handler
 from kvorum.node.links.ops import CHANGES_USERS, having
 from kvorum.node.links.request_text import request_type
 from kvorum.node.links.requests import LINEARIZABLE, MAX_NAME_BYTES, Op
-from kvorum.pb.identity_pb2 import AddPatternRequest
+from kvorum.pb.identity_pb2 import AddPatternRequest, AddWithRolesRequest
 from kvorum.pb.rpc_pb2 import (
     AuthenticateRequest,
     AuthRoleGetRequest,
@@ -108,6 +108,14 @@ def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, Unary
         else:
             propose(Op.USER_ADD_PATTERN, call, caller, message)
 
+    def add_with_roles(call: ServerCall, caller: Caller, message: bytes, request: AddWithRolesRequest) -> None:
+        if len(request.name.encode()) > MAX_NAME_BYTES:
+            call.fail(*errors.REQUEST_TOO_LARGE)
+        elif request.is_pattern or request.options.no_password:
+            propose(Op.USER_ADD_WITH_ROLES, call, caller, message)
+        else:
+            hash_and_propose(request, Op.USER_ADD_WITH_ROLES, call, caller)
+
     def change_password(
         call: ServerCall, caller: Caller, message: bytes, request: AuthUserChangePasswordRequest
     ) -> None:
@@ -123,6 +131,7 @@ def unary_handlers(member: Member, passwords: PasswordHasher) -> dict[str, Unary
     handlers = {op: parsing(request_type(op), partial(propose, op)) for op in sorted(changes)} | {
         Op.USER_ADD: parsing(AuthUserAddRequest, add_user),
         Op.USER_ADD_PATTERN: parsing(AddPatternRequest, add_pattern),
+        Op.USER_ADD_WITH_ROLES: parsing(AddWithRolesRequest, add_with_roles),
         Op.USER_CHANGE_PASSWORD: parsing(AuthUserChangePasswordRequest, change_password),
         **{op: read_handler(member, request, op, flags) for op, (request, flags) in READ_METHODS.items()},
     }

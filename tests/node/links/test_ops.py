@@ -80,7 +80,7 @@ def test_operation_numbers_are_pinned():
     DOWNGRADE_VALIDATE=90 DESCRIBE=91 LEADER_BARRIER=92 KEYSPACE_LIST=93 ACCESS=94 COMPACTION_HASHES=95 V2_READ=96
     KEYSPACE_PROVISION=50 KEYSPACE_CONFIGURE=51 SHARE_RATES=100 USAGE=101 REPORT_BACKUP=110
     USER_ADD_PATTERN=52 ROLE_GRANT_PER_USER=53 ROLE_REVOKE_PER_USER=54 REVOKE_CERTIFICATES=55 ENABLE_IDENTITIES=56
-    EDIT_REVOCATIONS=57 ENABLE_REVOKED_NAMES=58 BUMP_REVISION=59 UPDATE_CLUSTER=60
+    EDIT_REVOCATIONS=57 ENABLE_REVOKED_NAMES=58 BUMP_REVISION=59 UPDATE_CLUSTER=60 USER_ADD_WITH_ROLES=61
     """)
 
 
@@ -95,7 +95,7 @@ def test_capabilities_of_operations_are_pinned():
     KEYSPACE_PROVISION=tenants KEYSPACE_CONFIGURE=tenants USER_ADD_PATTERN=identities ROLE_GRANT_PER_USER=identities
     ROLE_REVOKE_PER_USER=identities REVOKE_CERTIFICATES=identities ENABLE_IDENTITIES=identities
     EDIT_REVOCATIONS=revoked-names ENABLE_REVOKED_NAMES=revoked-names BUMP_REVISION=revision-bump
-    UPDATE_CLUSTER=cluster-settings
+    UPDATE_CLUSTER=cluster-settings USER_ADD_WITH_ROLES=cluster-settings
     """)
 
 
@@ -135,7 +135,7 @@ def test_slow_log_methods_are_pinned():
     ROLE_REVOKE_PER_USER=Identity/RoleRevokePerUser REVOKE_CERTIFICATES=Operator/Revoke
     ENABLE_IDENTITIES=Operator/EnableIdentities UPDATE_CLUSTER=Operator/UpdateCluster
     EDIT_REVOCATIONS=Operator/EditRevocations ENABLE_REVOKED_NAMES=Operator/EnableRevokedNames
-    USAGE=Storage/Usage ALARM_LIST=Maintenance/Alarm
+    USAGE=Storage/Usage ALARM_LIST=Maintenance/Alarm USER_ADD_WITH_ROLES=Identity/UserAddWithRoles
     """)
 
 
@@ -158,6 +158,7 @@ def test_user_changes_are_pinned():
     ROLE_GRANT_PER_USER=GrantPerUserRequest ROLE_REVOKE_PER_USER=RevokePerUserRequest
     REVOKE_CERTIFICATES=RevokeRequest ENABLE_IDENTITIES=EnableIdentitiesRequest
     EDIT_REVOCATIONS=EditRevocationsRequest ENABLE_REVOKED_NAMES=EnableRevokedNamesRequest
+    USER_ADD_WITH_ROLES=AddWithRolesRequest
     """)
 
 
@@ -177,7 +178,7 @@ def test_requests_that_grow_users_are_pinned():
     found = [op for op, request in keyspace_machine.USER_CHANGES.items() if request in named._GROWS_USERS]
     assert " ".join(names(found)) == (
         "USER_ADD USER_CHANGE_PASSWORD USER_GRANT_ROLE ROLE_ADD ROLE_GRANT_PERMISSION "
-        "USER_ADD_PATTERN ROLE_GRANT_PER_USER"
+        "USER_ADD_PATTERN ROLE_GRANT_PER_USER USER_ADD_WITH_ROLES"
     )
 
 

@@ -13,7 +13,7 @@ from kvorum import Client, errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
-from kvorum.pb.identity_pb2 import AddPatternRequest, GrantPerUserRequest, RevokePerUserRequest
+from kvorum.pb.identity_pb2 import AddPatternRequest, AddWithRolesRequest, GrantPerUserRequest, RevokePerUserRequest
 from kvorum.pb.operator_pb2 import CreateRequest, ListRequest
 from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.server.json_api.routes import METHODS
@@ -61,6 +61,7 @@ SPECIAL = {
     methods.TXN: rpc.TxnRequest(success=[{"request_put": {"key": b"k", "prev_kv": True}}]),
     methods.USAGE: UsageRequest(key=b"\0", range_end=b"\0", prefix_bytes=100),
     methods.USER_ADD_PATTERN: AddPatternRequest(name="k*"),
+    methods.USER_ADD_WITH_ROLES: AddWithRolesRequest(name="kk*", is_pattern=True),
     methods.ROLE_GRANT_PER_USER: GrantPerUserRequest(name="k", perm={"key": b"{user}"}),
     methods.ROLE_REVOKE_PER_USER: RevokePerUserRequest(role="k", key=b"{user}"),
     methods.COMPACT: rpc.CompactionRequest(revision=3),

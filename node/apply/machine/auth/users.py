@@ -26,6 +26,7 @@ from kvorum.node.links.requests import MAX_NAME_BYTES, USER, AuthMethod
 from kvorum.pb.auth_pb2 import Permission, Role, User
 from kvorum.pb.identity_pb2 import (
     AddPatternRequest,
+    AddWithRolesRequest,
     GrantPerUserRequest,
     RevokePerUserRequest,
     RoleGetResponse,
@@ -132,6 +133,7 @@ class AuthStore:
             AuthRoleGrantPermissionRequest: self._grant_permission,
             AuthRoleRevokePermissionRequest: self._revoke_permission,
             AddPatternRequest: self._add_pattern,
+            AddWithRolesRequest: self._add_with_roles,
             GrantPerUserRequest: self._grant_per_user,
             RevokePerUserRequest: self._revoke_per_user,
             RevokeRequest: lambda request: self._store_revocations(with_revocations(self.identities, request)),
@@ -455,6 +457,20 @@ class AuthStore:
         self._pattern_lengths = None
         pattern = StoredUser(name=request.name.encode(), options={"no_password": True}, is_pattern=True)
         return self._enable_identities() + self._store_user(pattern)
+
+    def _add_with_roles(self, request: AddWithRolesRequest) -> list[Change]:
+        roles = sorted(set(request.roles), key=str.encode)
+        for role in roles:
+            if role != ROOT:
+                self._require_role(role)
+            elif request.is_pattern:
+                _require_valid("a pattern cannot have the root role")
+        if request.is_pattern:
+            rows = self._add_pattern(AddPatternRequest(name=request.name))
+        else:
+            user = AuthUserAddRequest(name=request.name, options=request.options, hashedPassword=request.hashedPassword)
+            rows = self._add_user(user)
+        return rows + self._store_user_roles(self._users[request.name], roles)
 
     def _grant_per_user(self, request: GrantPerUserRequest) -> list[Change]:
         _require_valid(template_error(request.perm.key, request.perm.range_end))

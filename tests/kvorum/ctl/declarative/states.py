@@ -87,9 +87,9 @@ def execute(state, step):
             del roles[role][scope]
         case model.SetPermission(role, scope, access):
             roles[role][scope] = access
-        case model.AddUser(user, is_pattern, no_password):
+        case model.AddUser(user, is_pattern, no_password, first_roles):
             assert user not in users
-            users[user] = User(frozenset(), is_pattern, no_password or is_pattern)
+            users[user] = User(first_roles, is_pattern, no_password or is_pattern)
         case model.DeleteUser(user):
             del users[user]
         case model.GrantRole(user, role):

@@ -167,6 +167,25 @@ def test_watch_outlasts_an_apply_that_moves_its_permission_to_another_role(membe
             assert watch.next(DEADLINE_S).revision == revision
 
 
+@pytest.mark.live
+@pytest.mark.slow
+def test_watch_outlasts_the_replacement_of_its_pattern(tmp_path, command):
+    with Site(tmp_path) as site:
+        member = site.start_cluster().members[0]
+        site.add_agents()
+        proxy, root = site.start_proxy(), site.client(member, site.tls("root"))
+        for server, name, users in (
+            (member, "agent-1", "agent-1: {roles: [agent]}"),
+            (proxy, "agent-21", "'agent-2*': {pattern: true, roles: [agent]}"),
+            (member, "agent-31", "'agent-3*': {pattern: true}, agent-31: {roles: [agent], no-password: true}"),
+        ):
+            with site.client(server, site.issue(name)).watch("/config/k") as watch:
+                result = site.run(command(f"users: {{{users}}}"))
+                assert result.status == 0 and "may have ended" not in result.errors
+                revision = root.put("/config/k", "v").revision
+                assert watch.next(DEADLINE_S).revision == revision
+
+
 def test_quota_below_the_use_needs_the_override(member, command):
     succeed(member, "keyspace create shop")
     succeed(member, f"--keyspace=shop put k {'v' * 5000}")

@@ -149,7 +149,7 @@ def test_health_probes_of_proxies_are_not_logged_as_denied(log):
 def fill(message, depth=0):
     """Sets every text field: those that may be logged to `public`, and all others to `secret`."""
     public = {"key", "range_end", "name", "user", "role", "peerURLs", "version", "common_names", "authorities"}
-    public |= {"serial_number", "revoke_names", "unrevoke_names", "unrevoke_digests", "revoked_names"}
+    public |= {"serial_number", "revoke_names", "unrevoke_names", "unrevoke_digests", "revoked_names", "roles"}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
         if field.type == FieldDescriptor.TYPE_MESSAGE and depth < 4:

@@ -13,7 +13,7 @@ from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.links.requests import AuthMethod, pack_user
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission, Role, User
-from kvorum.pb.identity_pb2 import AddPatternRequest, GrantPerUserRequest, RevokePerUserRequest
+from kvorum.pb.identity_pb2 import AddPatternRequest, AddWithRolesRequest, GrantPerUserRequest, RevokePerUserRequest
 from kvorum.pb.operator_pb2 import EnableIdentitiesRequest, RevokeRequest
 from tests.node.apply.machine.auth.harness import PersistedAuth
 
@@ -89,6 +89,7 @@ def test_star_and_variable_stay_literal_without_the_new_requests(auth):
         *(per_user(key) for key in (b"", b"/agents/", b"/agents/{user}", b"/{user}/{user}", b"/{user}-x/")),
         *(per_user(PREFIX, range_end) for range_end in (b"\0", b"/b")),
         rpc.AuthUserGrantRoleRequest(user="agent-*", role="root"),
+        AddWithRolesRequest(name="x*", is_pattern=True, roles=["root"]),
         rpc.AuthUserChangePasswordRequest(name="agent-*", hashedPassword="aDE="),
         RevokeRequest(certificates=[{"digest": b"short"}]),
     ],
@@ -142,3 +143,13 @@ def test_revocation_lasts_until_well_after_its_expiry_and_the_list_is_limited(au
     auth(revoke(200 + EXPIRY_MARGIN_S, 50))
     assert [entry.expires_s for entry in auth.reopened().identities.revoked_certificates] == [0, 200, 50]
     assert "at most" in auth.rejection(revoke(0, *range(1000, 1000 + MAX_REVOKED))).message
+
+
+@pytest.mark.parametrize("fields", [{"name": "agent-1"}, {"name": "agent-1*", "is_pattern": True}])
+def test_user_or_pattern_is_added_with_all_its_roles_or_not_at_all(auth, fields):
+    fields = {**fields, "options": {"no_password": True}}
+    assert auth.rejection(AddWithRolesRequest(**fields, roles=["agent", "none"])) == errors.ROLE_NOT_FOUND
+    auth(AddWithRolesRequest(**fields, roles=["agent", "agent"]))
+    auth(rpc.AuthUserDeleteRequest(name="agent-*"))
+    for users in (auth.users, auth.reopened()):
+        assert may_write(users, "agent-1", "/agents/agent-1/k")
