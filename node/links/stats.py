@@ -131,7 +131,7 @@ _APPLY: Final = (
     gauge("etcd_server_proposals_applied_total", "Index of the last applied Raft entry."),
     counter("etcd_server_slow_apply_total", "Requests that took longer to apply than --warning-apply-duration."),
     gauge("etcd_server_quota_backend_bytes", "The member's storage quota in bytes; -1 if unlimited."),
-    gauge("kvorum_disk_full", "1 while the data directory's disk has so little space that the member raises NOSPACE."),
+    gauge("kvorum_disk_full", "1 while the data directory's disk is so full that NOSPACE is due or would return."),
     gauge("kvorum_cluster_setting", "1 for each setting of `kvorumctl cluster update` that is set.", "name", "value"),
     gauge(
         "kvorum_member_setting",

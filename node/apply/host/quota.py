@@ -13,6 +13,9 @@ PRESSURE_BYTES: Final = 512 * MIB
 """With less free space than this during a NOSPACE alarm, the WAL shrinks until the alarm is disarmed. Not earlier: its
 segments are the reserve from which the store gets the space to reclaim its garbage."""
 
+WAL_SPARE_BYTES: Final = 64_000_000
+"""The size of the segment that the WAL allocates in advance."""
+
 _DISK_FULL: Final = "No space left on device"
 _NO_SPACE: Final = (_DISK_FULL, "Disk quota exceeded")
 

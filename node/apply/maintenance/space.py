@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.node.apply.host.host import Host
-from kvorum.node.apply.host.quota import PRESSURE_BYTES, disk_reason, quota_reason
+from kvorum.node.apply.host.quota import PRESSURE_BYTES, WAL_SPARE_BYTES, disk_reason, quota_reason
 from kvorum.node.apply.keyspaces.quotas import CONFIRM_INTERVAL_S
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.alarms import ALL_KEYSPACES
@@ -57,6 +57,9 @@ class SpaceMonitor(BackgroundJob):
         free_bytes = self.host.free_bytes()
         unflushed_bytes = store.database.unflushed_bytes
         if self.leadership.is_serving:
+            # Under pressure the WAL has given up its spare segment, which it takes back when the alarm is disarmed.
+            lent_bytes = WAL_SPARE_BYTES if self._has_disk_pressure else 0
+            self.is_disk_full = disk_reason(free_bytes - lent_bytes, unflushed_bytes) is not None
             self._check_limits(disk_reason(free_bytes, unflushed_bytes))
         has_pressure = bool(self.machine.default.alarms.active(AlarmType.NOSPACE)) and (
             self._has_disk_pressure or free_bytes < PRESSURE_BYTES
@@ -83,7 +86,6 @@ class SpaceMonitor(BackgroundJob):
 
         A follower may be behind an entry that raises the cluster's quota, so it first confirms that it is current.
         """
-        self.is_disk_full = disk_shortage is not None
         now, reason = self.host.now(), self._quota_reason()
         if disk_shortage is not None:
             self.raise_no_space(reason or disk_shortage, is_disk_shortage=True)

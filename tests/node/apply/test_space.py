@@ -6,9 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.node.apply.host.quota import PRESSURE_BYTES
+from kvorum.node.apply.host.quota import PRESSURE_BYTES, RESERVE_BYTES, WAL_SPARE_BYTES
 from kvorum.node.apply.maintenance.space import SpaceMonitor
 from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.raft.wal.segment import SEGMENT_BYTES
 from loadtest.harness.launcher import wait_until
 
 
@@ -111,3 +112,14 @@ def test_close_aborts_a_rewrite_that_awaits_its_retry(tmp_path, monkeypatch):
         with pytest.raises(Exception, match="Shutdown in progress"):
             rewrite.result()
     assert compact_range.call_count == 1
+
+
+@pytest.mark.parametrize(("freed_bytes", "is_full"), [(0, True), (RESERVE_BYTES, False)])
+def test_space_that_the_wal_gives_up_under_pressure_does_not_count_as_free(member, monkeypatch, freed_bytes, is_full):
+    monitor, free_bytes = member._monitor, RESERVE_BYTES // 2
+    monitor.leadership.is_serving = True
+    monkeypatch.setattr(monitor, "_check_limits", Mock())
+    member.check(has_alarm=True, free_bytes=free_bytes)
+    assert monitor.is_disk_full and WAL_SPARE_BYTES == SEGMENT_BYTES
+    member.check(has_alarm=True, free_bytes=free_bytes + SEGMENT_BYTES + freed_bytes)
+    assert monitor.is_disk_full == is_full

@@ -169,7 +169,8 @@ def test_watch_outlasts_an_apply_that_moves_its_permission_to_another_role(membe
 
 @pytest.mark.live
 @pytest.mark.slow
-def test_watch_outlasts_the_replacement_of_its_pattern(tmp_path, command):
+def test_watch_outlasts_the_replacement_of_its_pattern(tmp_path, command, monkeypatch):
+    execute = LiveCluster._execute
     with Site(tmp_path) as site:
         member = site.start_cluster().members[0]
         site.add_agents()
@@ -179,9 +180,16 @@ def test_watch_outlasts_the_replacement_of_its_pattern(tmp_path, command):
             (proxy, "agent-21", "'agent-2*': {pattern: true, roles: [agent]}"),
             (member, "agent-31", "'agent-3*': {pattern: true}, agent-31: {roles: [agent], no-password: true}"),
         ):
-            with site.client(server, site.issue(name)).watch("/config/k") as watch:
+            agent = site.client(server, site.issue(name))
+
+            async def execute_and_read(cluster, step, agent=agent):
+                await execute(cluster, step)
+                agent.get("/config/k")  # A kill after this step would not lock the agent out.
+
+            monkeypatch.setattr(LiveCluster, "_execute", execute_and_read)
+            with agent.watch("/config/k") as watch:
                 result = site.run(command(f"users: {{{users}}}"))
-                assert result.status == 0 and "may have ended" not in result.errors
+                assert result.status == 0 and "may have ended" not in result.errors, result.errors
                 revision = root.put("/config/k", "v").revision
                 assert watch.next(DEADLINE_S).revision == revision
 
