@@ -67,11 +67,14 @@ def test_full_disk_without_named_keyspaces_keeps_its_alarm_and_the_status_names_
 
 
 @pytest.mark.slow
-def test_flag_wins_and_both_commands_name_its_member():
+def test_flag_wins_and_both_commands_name_its_member(tmp_path):
     with start_in_process({"quota-backend-bytes": "5000000", "auto-compaction-retention": "0"}) as member:
         assert ctl(member, "cluster status").status == 0
         updated = ctl(member, "cluster update --quota=8GiB --auto-compaction-retention=8h -w json")
         status = ctl(member, "cluster status")
+        (tmp_path / "cluster.yaml").write_text("quota: 8GiB\n")
+        applied = ctl(member, f"cluster apply -f {tmp_path}/cluster.yaml -w json")
+        assert json.loads(applied.out)["overrides"] == json.loads(updated.out)["overrides"]
         assert describe(member).quota_bytes == 5_000_000
     assert (updated.status, status.status, len(json.loads(updated.out)["overrides"])) == (0, 1, 2)
     for text in (updated.errors, status.out):
@@ -84,6 +87,7 @@ def test_flag_wins_and_both_commands_name_its_member():
     ("flags", "error"),
     [
         ("", "specify --quota"),
+        ("--quota=8", "add a unit"),
         ("--quota=lots", "must be a size"),
         ("--auto-compaction-mode=revision", "a count in the mode revision"),
         ("--quota=1GiB --keyspace=shop", "`kvorumctl keyspace update`"),

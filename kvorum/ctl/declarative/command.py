@@ -23,6 +23,7 @@ from kvorum.ctl.session import Session, as_command_errors, create_client, to_com
 from kvorum.ctl.subcommands.cluster.update import report_overrides, store_settings
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command
 from kvorum.pb.operator_pb2 import ClusterSettings, Description
+from kvorum.server.status.drift import Drift
 
 MAX_PROBLEMS: Final = 20
 MAX_WARNINGS: Final = 20
@@ -39,6 +40,7 @@ class _Connection:
         context.stack.push_async_callback(self._client.close)
         self.cluster = LiveCluster(self._client, self._store_settings)
         self.default: Description | None = None
+        self.overrides: list[Drift] = []
 
     async def read(self) -> State:
         session = self._context.session
@@ -50,7 +52,7 @@ class _Connection:
 
     async def _store_settings(self, changes: ClusterSettings) -> None:
         assert self.default is not None, "only a member's plan has this step"
-        await store_settings(self._context, self.default, changes)
+        _, self.overrides = await store_settings(self._context, self.default, changes)
 
 
 @operator_command
@@ -82,8 +84,10 @@ async def apply(context: OperatorContext) -> None:
         context.host.log(f"Warning: a server is older than 0.33.0, so watches may have ended for {names}")
     has_stored_settings = is_applied and plan.steps[Stage.CLUSTER]  # which has reported the overrides
     if declaration.cluster.lines and connection.default is not None and not has_stored_settings:
-        await report_overrides(context, connection.default.cluster_settings)
-    context.show(report.format_summary(plan, is_applied=is_applied), report.fields(plan, is_applied=is_applied))
+        connection.overrides = await report_overrides(context, connection.default.cluster_settings)
+    fields = report.fields(plan, is_applied=is_applied)
+    fields["overrides"] = [override._asdict() for override in connection.overrides]
+    context.show(report.format_summary(plan, is_applied=is_applied), fields)
     if flags["check"] and plan.changes:
         raise CommandFailed("", EXIT_FAILED)
 

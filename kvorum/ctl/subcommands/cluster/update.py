@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.tables import format_size
@@ -17,6 +17,9 @@ from kvorum.server.status.drift import Drift, find_overrides
 from kvorum.server.status.facts import Facts
 from kvorum.tools.source.operator_client import OperatorClient
 
+MIN_QUOTA_BYTES: Final = 4096
+"""A smaller number is meant in another unit."""
+
 
 @operator_command
 async def update(context: OperatorContext) -> None:
@@ -27,6 +30,9 @@ async def update(context: OperatorContext) -> None:
         raise CommandFailed("specify --quota or --auto-compaction-retention", EXIT_BAD_ARGUMENTS)
     before = await OperatorClient(context.keyspaces.connection).peek()
     given = context.settings(Settings(retention_revisions=before.cluster_settings.retention_revisions))
+    if 0 < given.quota_bytes < MIN_QUOTA_BYTES:
+        text = f"a quota of {given.quota_bytes} bytes would stop all writes: add a unit, as in --quota=8GiB"
+        raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
     changes = ClusterSettings(quota_bytes=given.quota_bytes if "quota" in changed else None)
     if has_retention and given.retention_revisions:
         changes.retention_revisions = given.retention_revisions
