@@ -50,9 +50,8 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
     variables = merge(unit.variables(changes), passed)
     findings = machine.check_server(role, existing, variables, has_new_store="to" in given)
     mistakes.report(changes, findings.mistakes, accepted, values)
-    if "credentials" in given:
-        installed = old.get("credentials", f"{role.files_dir}/credentials")
-        proxy_credentials.check_replacement(changes, installed, values, variables)
+    if given and "credentials" in values:  # A fault of the members must not block an upgrade.
+        proxy_credentials.check(changes, old, values, variables)
     values |= files.place_inputs(changes, role, unit, existing, old, given)
     sandbox.provide(changes, role, unit, values, findings)
     directories = files.place_outputs(changes, role, unit, values, given)

@@ -11,6 +11,9 @@ from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.cli.flags import parse_int64
 from kvorum.install.changes import Changes
 from kvorum.install.interfaces import Mistake, Values
+from kvorum.install.layout import MEMBER, is_within
+from kvorum.tools.backup.interfaces import BackupError
+from kvorum.tools.backup.stores.urls import directory_of
 
 CLIENT_PORT: Final = 2379
 PEER_PORT: Final = 2380
@@ -24,6 +27,8 @@ _MIN_BYTES: Final = {
 """A smaller value is meant in another unit. Zero and negative values have meanings of their own."""
 _MODE: Final = "auto-compaction-mode"
 _RETENTION: Final = "auto-compaction-retention"
+_MIN_REVISION_COUNT: Final = 1000
+"""A retention of at least this many hours, given without its unit, is meant as a number of revisions."""
 
 
 def report(changes: Changes, mistakes: Iterable[Mistake], accepted: Values | None, values: Values) -> None:
@@ -40,6 +45,10 @@ def report(changes: Changes, mistakes: Iterable[Mistake], accepted: Values | Non
 def in_member(values: Values, accepted: Values | None, given: Values) -> Iterator[Mistake]:
     yield from _tiny_sizes(values)
     yield from _revision_mode_without_count(values)
+    yield from _count_without_revision_mode(values)
+    if parse_int64(values.get("max-txn-ops") or "1") == 0:
+        text = "--max-txn-ops=0 rejects every transaction, including those of the restart lock"
+        yield Mistake(("max-txn-ops",), text, "For no practical limit, give a large number.")
     if accepted and _RETENTION not in given:
         yield from _retention_with_a_new_unit(values, accepted)
     for name in ("address", "join"):
@@ -54,6 +63,28 @@ def in_server(values: Values) -> Iterator[Mistake]:
     yield from _tiny_sizes(values)
     for name in ("join", "endpoints", "standby-endpoints"):
         yield from _peer_ports(name, _entries(values, name))
+    if "to" in values:
+        yield from _short_lived_backup(values["to"])
+
+
+def _short_lived_backup(url: str) -> Iterator[Mistake]:
+    """Finds a directory that would not outlast the failures against which a backup protects."""
+    try:
+        directory = directory_of(url)
+    except BackupError:  # The server's own check reports it.
+        return
+    if directory is None:
+        return
+    path = str(directory)
+    if path.startswith("//"):
+        problem = "is a directory on this machine, not a network share"
+    elif is_within(path, "/run", "/var/run") and not is_within(path, "/run/media", "/run/mount"):
+        problem = "is in memory, and would be lost at a reboot"
+    elif is_within(path, MEMBER.state_dir):
+        problem = "is within the member's data directory, and would be lost with it"
+    else:
+        return
+    yield Mistake(("to",), f"--to: {path} {problem}", "Mount storage that outlasts this machine, or use a bucket.")
 
 
 def _tiny_sizes(values: Values) -> Iterator[Mistake]:
@@ -69,6 +100,13 @@ def _revision_mode_without_count(values: Values) -> Iterator[Mistake]:
     if values.get(_MODE) == "revision" and not values.get(_RETENTION, "").isdecimal():
         text = f"--{_MODE}=revision never compacts without a number of revisions"
         yield Mistake((_MODE, _RETENTION), text, f"Give one, as in --{_RETENTION}=100000.")
+
+
+def _count_without_revision_mode(values: Values) -> Iterator[Mistake]:
+    retention = values.get(_RETENTION, "")
+    if values.get(_MODE) != "revision" and retention.isdecimal() and int(retention) >= _MIN_REVISION_COUNT:
+        text = f"--{_RETENTION}={retention} means {retention} hours"
+        yield Mistake((_MODE, _RETENTION), text, f"Add --{_MODE}=revision, or write {retention}h if you mean that.")
 
 
 def _retention_with_a_new_unit(values: Values, accepted: Values) -> Iterator[Mistake]:

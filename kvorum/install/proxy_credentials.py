@@ -1,4 +1,4 @@
-"""Decides whether new files may replace a proxy's credentials. It asks the members, if one can be reached."""
+"""Decides whether a proxy may use new credentials or new members. It asks the members, if one can be reached."""
 
 import ssl
 from concurrent.futures import ThreadPoolExecutor
@@ -16,18 +16,34 @@ from kvorum.base.wire.tls import HTTP1_ALPN
 from kvorum.base.wire.tls.pem import certificates_in, normalize
 from kvorum.install.changes import Changes
 from kvorum.install.interfaces import Handshakes, Values
+from kvorum.install.layout import PROXY
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.tls import upstream_context
 
 TIMEOUT_S: Final = 5.0
+_MEMBER_FLAGS: Final = ("join", "endpoints")
 
 
-def check_replacement(changes: Changes, installed: str, values: Values, variables: Values) -> None:
-    """Raises CommandFailed if the credentials in `values` could lock out the proxy that has those in `installed`."""
+def check(changes: Changes, old: Values, values: Values, variables: Values) -> None:
+    """Raises CommandFailed if the change from the `old` settings could lock out a proxy with --credentials."""
+    installed = old.get("credentials", f"{PROXY.files_dir}/credentials")
+    installed_files = _contents(changes, installed)
+    if installed_files and installed_files != _contents(changes, values["credentials"]):
+        _check_replacement(changes, installed, values, variables)
+    elif not installed_files or any(values.get(name) != old.get(name) for name in _MEMBER_FLAGS):
+        _check_members(changes, values, variables)
+
+
+def _check_members(changes: Changes, values: Values, variables: Values) -> None:
+    """Members that do not respond are no obstacle, because they may be installed after the proxy."""
+    handshakes = changes.machine.try_credentials(values, variables)
+    if handshakes.rejections and not handshakes.is_accepted:
+        text = f"no member accepts {values['credentials']}: {'; '.join(handshakes.rejections)}"
+        raise CommandFailed(text, hint="Give the members' client ports, and credentials from their secret.")
+
+
+def _check_replacement(changes: Changes, installed: str, values: Values, variables: Values) -> None:
     source = values["credentials"]
-    old, new = _contents(changes, installed), _contents(changes, source)
-    if not old or old == new:
-        return
     keep = f"Omit --credentials to keep {installed}."
     handshakes = changes.machine.try_credentials(values, variables)
     if handshakes.is_accepted:

@@ -28,6 +28,9 @@ def rejection(machine, role, flags=None):
 MISTAKES = [
     (MEMBER, {MODE: "revision"}, "never compacts"),
     (MEMBER, {MODE: "revision", RETENTION: "8h"}, "never compacts"),
+    (MEMBER, {RETENTION: "100000"}, "means 100000 hours"),
+    (MEMBER, {MODE: "periodic", RETENTION: "1000"}, "means 1000 hours"),
+    (MEMBER, {"max-txn-ops": "0"}, "every transaction"),
     (MEMBER, {"quota-backend-bytes": "8"}, "only 8 bytes"),
     (MEMBER, {"quota-backend-bytes": "8192"}, "only 8192 bytes"),
     (MEMBER, {"max-request-bytes": "10"}, "only 10 bytes"),
@@ -63,6 +66,8 @@ def test_member_that_runs_with_a_mistake_is_upgraded_and_changed_with_a_warning(
         {MODE: "revision", RETENTION: "1000"},
         {MODE: "revision", RETENTION: "0"},
         {MODE: "periodic"},
+        {RETENTION: "720"},
+        {RETENTION: "1000h"},
         {"quota-backend-bytes": "-1"},
         {"quota-backend-bytes": "16777216"},
         {"join": "https://10.0.0.10:2380,10.0.0.11:2379,fe80::2380"},
@@ -70,6 +75,25 @@ def test_member_that_runs_with_a_mistake_is_upgraded_and_changed_with_a_warning(
 )
 def test_intended_setting_is_accepted_without_a_warning(flags):
     assert "Warning" not in str(installed(MEMBER).install(MEMBER, flags).notes)
+
+
+@pytest.mark.parametrize(
+    ("url", "text"),
+    [
+        ("/run/backup", "lost at a reboot"),
+        ("file:///var/run/backup", "lost at a reboot"),
+        ("/var/lib/kvorum/backup", "within the member's data directory"),
+        ("//nas/share", "not a network share"),
+    ],
+)
+def test_backup_that_would_not_outlast_its_machine_is_rejected(url, text):
+    for machine in (installed(MEMBER), installed(MEMBER, BACKUP)):
+        assert text in rejection(machine, BACKUP, FLAGS[BACKUP] | {"to": url})
+
+
+@pytest.mark.parametrize("path", ["/run/media/disk/backup", "/var/lib/kvorum-backup/main", "/srv/run/backup"])
+def test_backup_on_a_disk_is_accepted_without_a_warning(path):
+    assert "Warning" not in str(installed(MEMBER).install(BACKUP, FLAGS[BACKUP] | {"to": path}).notes)
 
 
 @pytest.mark.parametrize(("old", "new"), [("periodic", "revision"), ("revision", "periodic")])

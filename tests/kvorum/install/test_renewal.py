@@ -11,7 +11,7 @@ from kvorum.install import checks, layout, plan, renewal
 from kvorum.install.interfaces import Handshakes
 from kvorum.install.layout import BACKUP, GATEWAY, MEMBER, PROXY, RENEWAL
 from tests.identities.site import HOST, Site
-from tests.kvorum.install.machine import NEW, NOW_S, SECRET, installed, restarts, visible
+from tests.kvorum.install.machine import FLAGS, NEW, NOW_S, SECRET, installed, restarts, visible
 
 DAY_S = 86400
 DIRECTORIES = (layout.ROOT_CREDENTIALS, BACKUP.files_dir)
@@ -93,6 +93,17 @@ def test_members_decide_on_new_credentials_if_they_respond(stages, handshakes, e
     else:
         assert not restarts(machine.install(PROXY))
         assert machine.text(f"{PROXY.files_dir}/credentials/ca.pem") == ca_bundle(secret.client_cas)
+
+
+@pytest.mark.parametrize("is_first", [True, False], ids=["first", "other-members"])
+def test_proxy_is_not_started_for_members_that_reject_it(is_first):
+    machine = installed() if is_first else installed(PROXY)
+    flags = FLAGS[PROXY] if is_first else {"join": "10.0.0.10:2381"}
+    machine.handshakes = Handshakes(rejections=["10.0.0.10:2381: wrong version number"])
+    with pytest.raises(CommandFailed, match=r"no member accepts .*: wrong version number"):
+        machine.install(PROXY, flags)
+    machine.handshakes = Handshakes()  # The members may start later.
+    assert restarts(machine.install(PROXY, flags)) == [PROXY.unit]
 
 
 @pytest.mark.live
