@@ -191,6 +191,16 @@ def test_renewal_copies_each_identity_and_skips_revoked_certificates(site):
     site.ctl("put /agents/agent-1/k v", tls=files["agent-1"])
 
 
+def test_renewal_follows_a_link_to_an_issued_directory_once(site):
+    files = [site.issue("inside", out="issued/inside"), site.issue("outside", out="elsewhere")]
+    for name, target in {"again": "inside", "linked": "../elsewhere", "loop": "."}.items():
+        (site.directory / "issued" / name).symlink_to(target)
+    before = list(map(load, files))
+    status, output, _ = renew(site, "issued")
+    assert status == 0 and "Renewed 2 of 2" in output
+    assert all(load(tls) != old for tls, old in zip(files, before, strict=True))
+
+
 def test_renewal_gives_no_access_that_a_certificate_has_lost_or_never_had(site):
     site.ctl("keyspace create gone")
     files = {name: site.issue(name, out=f"issued/{name}") for name in ("expired", "foreign", "valid")}

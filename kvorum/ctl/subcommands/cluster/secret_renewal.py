@@ -73,7 +73,7 @@ def renew(invocation: Invocation) -> None:
     validity_s = files.parse_period_s(flags, "validity") if "validity" in flags.changed else None
     with files.clear_errors(file):
         secret = files.read_secret(file)
-        found = list(_find_issued(directory))
+        found = list(_find_issued(directory, set()))
     if not found:
         raise CommandFailed(f"{directory} holds no certificate from `kvorumctl secret issue`", EXIT_BAD_ARGUMENTS)
     revocations = Revocations(list(catalog_pages(Session(invocation))))
@@ -89,19 +89,26 @@ def renew(invocation: Invocation) -> None:
             with files.clear_errors(file):
                 _reissue(issued, secret, validity_s or issued.validity_s)
             renewed += 1
-    print(f"Renewed {renewed} of {len(found)} certificates in {directory}.")
+    print(f"Renewed {renewed} of {len(found)} certificates in {directory.absolute()}.")
     if renewed:
         print("Give each holder its new files. The previous certificates are not revoked; see NAME.pem.SERIAL.")
     if left:
         raise CommandFailed(f"{left} of the certificates were not renewed")
 
 
-def _find_issued(directory: Path) -> Iterator[Issued]:
-    """Searches all directories with a CA file. Raises OSError, and CommandFailed for a damaged certificate."""
+def _find_issued(directory: Path, visited: set[Path]) -> Iterator[Issued]:
+    """Searches each directory with a CA file once. Raises OSError, and CommandFailed for a damaged certificate.
+
+    It follows only links that lead directly to such a directory, so that it does not search the whole machine.
+    """
+    if directory.resolve() in visited:
+        return
+    visited.add(directory.resolve())
     entries = sorted(directory.iterdir())
     for path in entries:
-        if path.is_dir() and not path.is_symlink():
-            yield from _find_issued(path)
+        if path.is_dir():
+            if not path.is_symlink() or (path / CA_FILE).exists():
+                yield from _find_issued(path, visited)
         elif directory / CA_FILE in entries and path.suffix == ".pem" and path.name not in (CA_FILE, TENANT_CA_FILE):
             data = path.read_bytes()
             if b"PRIVATE KEY" not in data:  # such as the secret
