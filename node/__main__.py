@@ -266,7 +266,7 @@ def _query_peers(config: Config, log: Logger, urls: Sequence[str], options: Remo
 
 def _install_staged_restore(config: Config) -> None:
     """Completes a `cluster init --from` that has been committed, now or before a crash."""
-    if Path(config.data_dir, datadir.STAGING).exists():
+    if any(Path(config.data_dir, name).exists() for name in (datadir.STAGING, datadir.ETCD_COPY)):
         from kvorum.node.join.restored import install_staged  # lazy: it loads the WAL's libraries
 
         install_staged(config)

@@ -37,6 +37,9 @@ STAGED_DB: Final = "db"
 STAGED_READY: Final = "ready"
 """See `kvorum.node.join.staging`."""
 
+ETCD_COPY: Final = "etcd"
+"""See `kvorum.node.join.etcd_copy`."""
+
 NEW_WAL_BYTES: Final = 128 << 20
 """A new WAL allocates two segments."""
 
@@ -45,7 +48,7 @@ NEW_CLUSTER_DEFAULTS: Final = "new-cluster-defaults"
 """Lists the settings that `kvorum install` has chosen for a new cluster. It exists until `cluster init`."""
 
 _LOCK_RETRY_S: Final = 0.02
-_KNOWN_ENTRIES: Final = frozenset(("member", "fixtures", LOST_AND_FOUND, NEW_CLUSTER_DEFAULTS))
+_KNOWN_ENTRIES: Final = frozenset(("member", "fixtures", LOST_AND_FOUND, NEW_CLUSTER_DEFAULTS, ETCD_COPY))
 
 
 class DataDirError(Exception):

@@ -28,6 +28,7 @@ CLUSTER: Final = Command(
             "kvorum.ctl.subcommands.cluster.init:init",
             flags=(
                 text("from", "Snapshot file of kvorum or etcd, or the directory or URL of a continuous backup."),
+                switch("from-etcd", "Take the data of the etcd that `kvorum install member --from-etcd` has stopped."),
                 *RESTORE_FLAGS,
                 YES,
                 duration("wait", "How long to retry while a member is unreachable or the cluster starts.", 30),

@@ -14,7 +14,7 @@ class JoinStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class JoinStatus(_message.Message):
-    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "instance", "can_restore", "staging", "leader", "members", "removed", "still_needed", "unstarted", "lacks_second_voter")
+    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "instance", "can_restore", "staging", "replaces_etcd", "etcd", "leader", "members", "removed", "still_needed", "unstarted", "lacks_second_voter")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -24,6 +24,8 @@ class JoinStatus(_message.Message):
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     CAN_RESTORE_FIELD_NUMBER: _ClassVar[int]
     STAGING_FIELD_NUMBER: _ClassVar[int]
+    REPLACES_ETCD_FIELD_NUMBER: _ClassVar[int]
+    ETCD_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
@@ -39,13 +41,15 @@ class JoinStatus(_message.Message):
     instance: int
     can_restore: bool
     staging: StagingStatus
+    replaces_etcd: bool
+    etcd: EtcdCopy
     leader: int
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     removed: _containers.RepeatedScalarFieldContainer[int]
     still_needed: _containers.RepeatedScalarFieldContainer[int]
     unstarted: _containers.RepeatedScalarFieldContainer[int]
     lacks_second_voter: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., instance: _Optional[int] = ..., can_restore: _Optional[bool] = ..., staging: _Optional[_Union[StagingStatus, _Mapping[str, object]]] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., still_needed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ..., lacks_second_voter: _Optional[bool] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., instance: _Optional[int] = ..., can_restore: _Optional[bool] = ..., staging: _Optional[_Union[StagingStatus, _Mapping[str, object]]] = ..., replaces_etcd: _Optional[bool] = ..., etcd: _Optional[_Union[EtcdCopy, _Mapping[str, object]]] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., still_needed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ..., lacks_second_voter: _Optional[bool] = ...) -> None: ...
 
 class AgreeRequest(_message.Message):
     __slots__ = ("members", "previous_cluster_id", "restore")
@@ -120,26 +124,62 @@ class InitResponse(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ...) -> None: ...
 
 class RestoreRequest(_message.Message):
-    __slots__ = ("plan", "cluster_id")
+    __slots__ = ("plan", "cluster_id", "from_etcd")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    FROM_ETCD_FIELD_NUMBER: _ClassVar[int]
     plan: RestorePlan
     cluster_id: int
-    def __init__(self, plan: _Optional[_Union[RestorePlan, _Mapping[str, object]]] = ..., cluster_id: _Optional[int] = ...) -> None: ...
+    from_etcd: bool
+    def __init__(self, plan: _Optional[_Union[RestorePlan, _Mapping[str, object]]] = ..., cluster_id: _Optional[int] = ..., from_etcd: _Optional[bool] = ...) -> None: ...
 
 class RestorePlan(_message.Message):
-    __slots__ = ("sha256", "size_bytes", "min_revision", "is_replica", "record")
+    __slots__ = ("sha256", "size_bytes", "min_revision", "is_replica", "record", "etcd")
     SHA256_FIELD_NUMBER: _ClassVar[int]
     SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
     MIN_REVISION_FIELD_NUMBER: _ClassVar[int]
     IS_REPLICA_FIELD_NUMBER: _ClassVar[int]
     RECORD_FIELD_NUMBER: _ClassVar[int]
+    ETCD_FIELD_NUMBER: _ClassVar[int]
     sha256: bytes
     size_bytes: int
     min_revision: int
     is_replica: bool
     record: _operator_pb2.RestoreRecord
-    def __init__(self, sha256: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., min_revision: _Optional[int] = ..., is_replica: _Optional[bool] = ..., record: _Optional[_Union[_operator_pb2.RestoreRecord, _Mapping[str, object]]] = ...) -> None: ...
+    etcd: EtcdCopy
+    def __init__(self, sha256: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., min_revision: _Optional[int] = ..., is_replica: _Optional[bool] = ..., record: _Optional[_Union[_operator_pb2.RestoreRecord, _Mapping[str, object]]] = ..., etcd: _Optional[_Union[EtcdCopy, _Mapping[str, object]]] = ...) -> None: ...
+
+class EtcdCopy(_message.Message):
+    __slots__ = ("cluster_id", "member_id", "member_ids", "last_term", "last_index", "sha256", "size_bytes", "has_auth", "fence")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_IDS_FIELD_NUMBER: _ClassVar[int]
+    LAST_TERM_FIELD_NUMBER: _ClassVar[int]
+    LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    SIZE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    HAS_AUTH_FIELD_NUMBER: _ClassVar[int]
+    FENCE_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: int
+    member_id: int
+    member_ids: _containers.RepeatedScalarFieldContainer[int]
+    last_term: int
+    last_index: int
+    sha256: bytes
+    size_bytes: int
+    has_auth: bool
+    fence: str
+    def __init__(self, cluster_id: _Optional[int] = ..., member_id: _Optional[int] = ..., member_ids: _Optional[_Iterable[int]] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ..., sha256: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., has_auth: _Optional[bool] = ..., fence: _Optional[str] = ...) -> None: ...
+
+class EtcdTail(_message.Message):
+    __slots__ = ("applied_index", "cluster_version", "entries")
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    applied_index: int
+    cluster_version: str
+    entries: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, applied_index: _Optional[int] = ..., cluster_version: _Optional[str] = ..., entries: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class UploadRequest(_message.Message):
     __slots__ = ("cluster_id", "offset", "data")
@@ -152,16 +192,20 @@ class UploadRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class RestoreResponse(_message.Message):
-    __slots__ = ("cluster_id", "received_bytes", "restored_bytes", "is_committed")
+    __slots__ = ("cluster_id", "received_bytes", "restored_bytes", "is_committed", "etcd", "source_name")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
     RESTORED_BYTES_FIELD_NUMBER: _ClassVar[int]
     IS_COMMITTED_FIELD_NUMBER: _ClassVar[int]
+    ETCD_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_NAME_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     received_bytes: int
     restored_bytes: int
     is_committed: bool
-    def __init__(self, cluster_id: _Optional[int] = ..., received_bytes: _Optional[int] = ..., restored_bytes: _Optional[int] = ..., is_committed: _Optional[bool] = ...) -> None: ...
+    etcd: EtcdCopy
+    source_name: str
+    def __init__(self, cluster_id: _Optional[int] = ..., received_bytes: _Optional[int] = ..., restored_bytes: _Optional[int] = ..., is_committed: _Optional[bool] = ..., etcd: _Optional[_Union[EtcdCopy, _Mapping[str, object]]] = ..., source_name: _Optional[str] = ...) -> None: ...
 
 class StagingStatus(_message.Message):
     __slots__ = ("received_bytes", "restored_bytes", "is_ready", "error")

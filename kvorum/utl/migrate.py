@@ -49,19 +49,37 @@ class Source(NamedTuple):
     lock_timeout_s: float = 0.0
 
 
+class Stopped(NamedTuple):
+    """The data of a stopped etcd member: its newest database, and the log that continues that."""
+
+    descriptor: int
+    file: BackupDatabase
+    applied_index: int
+    wal: EtcdWal | None
+
+
+@contextmanager
+def open_stopped(source: Source, log: Logger) -> Iterator[Stopped]:
+    """Holds etcd's lock, and changes no file. Raises DataDirError, CorruptFile and OSError."""
+    snap = _snap_directory(Path(source.data_dir))
+    with ExitStack() as opened:
+        descriptor = opened.enter_context(locked(snap / "db", source.lock_timeout_s, exclusive=True))
+        file = BackupDatabase(descriptor)
+        wal = None if source.without_log else _read_log(source, log)
+        if wal is not None:
+            if wal.snapshot > _applied_index(file):
+                descriptor = opened.enter_context(_open_received_snapshot(snap, wal.snapshot))
+                file = BackupDatabase(descriptor)
+            _check_complete(wal, _applied_index(file))
+        yield Stopped(descriptor, file, _applied_index(file), wal)
+
+
 def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) -> None:
     """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, CorruptFile and OSError."""
     snap = _snap_directory(Path(source.data_dir))
     identity = member.bootstrap_identity(resolve)
-    with ExitStack() as opened:
-        file = BackupDatabase(opened.enter_context(locked(snap / "db", source.lock_timeout_s, exclusive=True)))
-        index = _applied_index(file)
-        wal = None if source.without_log else _read_log(source, log)
+    with open_stopped(source, log) as (_, file, index, wal):
         if wal is not None:
-            if wal.snapshot > index:
-                file = BackupDatabase(opened.enter_context(_open_received_snapshot(snap, wal.snapshot)))
-                index = _applied_index(file)
-            _check_complete(wal, index)
             members = _count_members(file, wal.entries(index))
             if members > 1:
                 log.warn(
@@ -73,7 +91,7 @@ def migrate(source: Source, member: NewMember, resolve: Resolve, log: Logger) ->
         warn_of_v2_keys(snap, wal, log)
         log.info("migrating etcd data", source=source.data_dir, data_dir=member.data_dir, applied_index=index)
         term = max(1, term_of(file), 0 if wal is None else wal.last_term)
-        revision = make_data_dir(member, identity, _EtcdFill(file, index, _cluster_version(file), wal), log, term)
+        revision = make_data_dir(member, identity, _EtcdFill(file, index, cluster_version(file), wal), log, term)
     replayed = 0 if wal is None else max(0, wal.last_index - index)
     log.info("migrated etcd data", data_dir=member.data_dir, revision=revision, entries_from_log=replayed)
 
@@ -137,7 +155,7 @@ def _applied_index(file: BackupDatabase) -> int:
     return int.from_bytes(dict(file.rows(b"meta")).get(b"consistent_index", b""), "big")
 
 
-def _cluster_version(file: BackupDatabase) -> str:
+def cluster_version(file: BackupDatabase) -> str:
     """The cluster version in the database; empty if it was not decided yet."""
     return dict(file.rows(b"cluster")).get(b"clusterVersion", b"").decode(errors="replace")
 

@@ -13,7 +13,7 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError, Code
 from kvorum.node.config import PeerTls
-from kvorum.node.join.waiting import JOIN_REQUEST, JOIN_UPLOAD, Call
+from kvorum.node.join.waiting import JOIN_REQUEST, JOIN_SEND, JOIN_UPLOAD, Call
 from kvorum.node.raft.peers.channel import CONNECT_TIMEOUT_S, peer_channel
 from kvorum.pb.join_pb2 import JoinResponse, JoinStatus
 
@@ -35,7 +35,7 @@ async def send_all(calls: Iterable[Call], tls: PeerTls, context: ssl.SSLContext)
 
 async def _send(call: Call, tls: PeerTls, context: ssl.SSLContext) -> JoinResponse | JoinStatus | str:
     is_request = call.method == JOIN_REQUEST
-    upload_s = UPLOAD_TIMEOUT_S if call.method == JOIN_UPLOAD else 0
+    upload_s = UPLOAD_TIMEOUT_S if call.method in (JOIN_UPLOAD, JOIN_SEND) else 0
     try:
         channel = peer_channel(call.url, tls, context=context)
     except (ValueError, OSError) as error:

@@ -22,6 +22,7 @@ from kvorum.node.datadir import CANDIDATE, DISCARDED, NEW_WAL_BYTES, DataDirErro
 from kvorum.node.disk_state import DirectoryChanged
 from kvorum.node.eligibility import DiskState, Fence
 from kvorum.node.identity import InitialMember, MemberIdentity, read_identity
+from kvorum.node.join import etcd_copy
 from kvorum.node.join.waiting import Candidate, KnownPeers
 from kvorum.node.raft.wal.disk import sync_directory_tree
 from kvorum.node.raft.wal.newest import is_wal_file
@@ -82,6 +83,8 @@ class JoinFiles:
 
     def save_candidate(self, candidate: Candidate) -> None:
         with self._writing():
+            if candidate.agreed:
+                etcd_copy.note_agreement(self._config.data_dir)
             disk_state.write_candidate(self._config, *candidate)
 
     def is_staged(self, cluster_id: int) -> bool:

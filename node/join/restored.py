@@ -76,7 +76,10 @@ def install_staged(config: Config) -> None:
         if (candidate := Path(config.data_dir, datadir.CANDIDATE)).exists():
             datadir.remove_durably(candidate)
         datadir.remove_durably(ready)
-    shutil.rmtree(staged.parent)
+    # A member that has joined, instead of committing, has a copy of etcd but may have staged nothing.
+    for directory in (staged.parent, Path(config.data_dir, datadir.ETCD_COPY)):
+        if directory.exists():
+            shutil.rmtree(directory)
 
 
 def _move(source: Path, target: Path) -> None:

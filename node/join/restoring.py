@@ -5,11 +5,14 @@ the cluster ID. Each then receives the file and *stages* its store (`staging.py`
 So every member restores the same file, none has to join, and an interrupted attempt leaves only staged files.
 
 The coordinator keeps no state. The client repeats its request until the commit, and sends the file in between.
+With `--from-etcd`, a member has the file (`from_etcd.py`), and each request makes it send the next part.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from kvorum.node.join import from_etcd
 from kvorum.node.join.waiting import (
+    JOIN_SEND,
     JOIN_UPLOAD,
     Call,
     Steps,
@@ -19,12 +22,12 @@ from kvorum.node.join.waiting import (
     rejection,
     retryable,
 )
-from kvorum.pb.join_pb2 import JoinStatus, RestoreRequest, RestoreResponse, UploadRequest
+from kvorum.pb.join_pb2 import JoinStatus, RestorePlan, RestoreRequest, RestoreResponse, UploadRequest
 
 
 def restore(member: WaitingMember, request: RestoreRequest) -> Steps[RestoreResponse]:
     """Has all members agree to the plan, reports the progress of the slowest, and commits once all are ready."""
-    candidates = yield from member.query_candidates()
+    candidates = yield from member.query_candidates(is_from_etcd=request.from_etcd)
     for status in candidates:
         if not status.can_restore:
             raise rejection(f"{status.name} runs a release without `cluster init --from`: upgrade it")
@@ -32,7 +35,27 @@ def restore(member: WaitingMember, request: RestoreRequest) -> Steps[RestoreResp
             raise rejection(f"another `cluster init` has replaced this one at {status.name}")
     if not request.HasField("plan"):
         return RestoreResponse()
-    cluster, statuses = yield from agree_all(candidates, request.plan.SerializeToString(deterministic=True))
+    if request.from_etcd:
+        return (yield from _restore_etcd(candidates, request.plan))
+    return (yield from _advance(candidates, request.plan))
+
+
+def _restore_etcd(candidates: Sequence[JoinStatus], requested: RestorePlan) -> Steps[RestoreResponse]:
+    if obstacle := from_etcd.obstacle(candidates):
+        raise rejection(obstacle)
+    source = from_etcd.most_recent(candidates)
+    response = yield from _advance(candidates, from_etcd.plan_for(source.etcd, requested))
+    response.MergeFrom(RestoreResponse(etcd=source.etcd, source_name=source.name))
+    if response.received_bytes < source.etcd.size_bytes:
+        request = UploadRequest(cluster_id=response.cluster_id, offset=response.received_bytes)
+        (result,) = yield [Call(source.peer_urls[0], JOIN_SEND, request)]
+        if isinstance(result, str):
+            raise retryable(f"{source.name} has not sent etcd's data: {result}")
+    return response
+
+
+def _advance(candidates: Sequence[JoinStatus], plan: RestorePlan) -> Steps[RestoreResponse]:
+    cluster, statuses = yield from agree_all(candidates, plan.SerializeToString(deterministic=True))
     response = _progress(cluster.cluster_id, statuses)
     if all(status.staging.is_ready for status in statuses):
         yield from commit_all(cluster)

@@ -7,6 +7,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from kvorum.base.protocol import methods
@@ -21,7 +22,7 @@ from kvorum.node.config import Config
 from kvorum.node.disk_state import DirectoryChanged, describe_missing_identity, evaluate
 from kvorum.node.eligibility import NO_FINDING, VOTING, Action
 from kvorum.node.identity import MemberIdentity
-from kvorum.node.join import calls, restoring, waiting
+from kvorum.node.join import calls, etcd_copy, restoring, waiting
 from kvorum.node.join.files import JoinFiles
 from kvorum.node.join.ports import LIMITS, WaitingPorts
 from kvorum.node.join.staging import Staging
@@ -52,6 +53,10 @@ from kvorum.pb.join_pb2 import (
 
 LOG_INTERVAL_S: Final = 60.0
 """A reason for waiting is logged when it is new, and again at this interval."""
+
+PART_BYTES: Final = 1 << 20
+SEND_S: Final = 1.0
+"""One request makes a member send its copy of etcd for about this long."""
 
 
 def wait_for_identity(
@@ -97,6 +102,7 @@ def wait_for_identity(
         files.load_peers(),
         files.has_new_cluster_defaults(),
         quota_flag(config),
+        partial(etcd_copy.read_summary, config.data_dir) if etcd_copy.exists(config.data_dir) else None,
     )
     steps = StepLog.open(config, log)
     try:
@@ -215,11 +221,17 @@ class _WaitingServer:
             self._is_done.set()
             return response
 
+        async def withdraw(_request: JoinStatusRequest, _caller: str | None) -> JoinStatus:
+            self._check_directory()
+            return self._member.withdraw()
+
         unary = {
             waiting.JOIN_STATUS: self._handlers.unary(JoinStatusRequest, status),
             waiting.JOIN_AGREE: self._handlers.unary(AgreeRequest, agree),
             waiting.JOIN_COMMIT: self._handlers.unary(CommitRequest, commit),
             waiting.JOIN_UPLOAD: self._handlers.unary(UploadRequest, upload, LIMITS.message_bytes),
+            waiting.JOIN_SEND: self._handlers.unary(UploadRequest, self._send_etcd_copy),
+            waiting.JOIN_WITHDRAW: self._handlers.unary(JoinStatusRequest, withdraw),
             waiting.JOIN_REQUEST: self._ports.reject_call,
         }
         streams = dict.fromkeys((MESSAGES, ENTRIES, FORWARD), self._reject_peer_stream)
@@ -231,11 +243,29 @@ class _WaitingServer:
         status.staging.CopyFrom(self._staging.status())
         return status
 
+    async def _send_etcd_copy(self, request: UploadRequest, _caller: str | None) -> JoinStatus:
+        """Sends the next parts of this member's copy to all members."""
+        deadline = time.monotonic() + SEND_S
+        while time.monotonic() < deadline:
+            try:
+                request.data = etcd_copy.read_part(self._config.data_dir, request.offset, PART_BYTES)
+            except OSError as error:
+                raise waiting.rejection(f"cannot read the copy of etcd: {error}") from None
+            if not request.data:
+                break
+            await self._execute(restoring.upload(self._member, request))
+            request.offset += len(request.data)
+        return self._member.status()
+
     async def _init(self, _request: InitRequest, caller: str | None) -> InitResponse:
         return await self._execute_as_root(self._member.init(), caller)
 
     async def _restore(self, request: RestoreRequest, caller: str | None) -> RestoreResponse:
-        return await self._execute_as_root(restoring.restore(self._member, request), caller)
+        steps = restoring.restore(self._member, request)
+        if request.from_etcd:  # etcd's operator need not have root's certificate, and supplies or receives no data.
+            self._check_directory()
+            return await self._execute(steps)
+        return await self._execute_as_root(steps, caller)
 
     async def _upload(self, request: UploadRequest, caller: str | None) -> RestoreResponse:
         return await self._execute_as_root(restoring.upload(self._member, request), caller)

@@ -13,7 +13,7 @@ from kvorum.node.join.files import JoinFiles
 from kvorum.node.join.ports import WaitingPorts
 from kvorum.node.join.steps import StepLog
 from kvorum.node.join.trust import trust_obstacle
-from kvorum.node.join.waiting import JOIN_AGREE, JOIN_COMMIT, JOIN_REQUEST, JOIN_STATUS, Call, KnownPeers
+from kvorum.node.join.waiting import JOIN_AGREE, JOIN_COMMIT, JOIN_REQUEST, JOIN_STATUS, JOIN_WITHDRAW, Call, KnownPeers
 from kvorum.node.processes.child import ChildContext, ListenerKind
 from kvorum.node.raft.driver import Driver
 from kvorum.node.raft.host import JoinHost
@@ -52,6 +52,7 @@ class JoinService:
             # The status shows a repeated `cluster init` that this member runs.
             JOIN_AGREE: handlers.unary(AgreeRequest, self._status),
             JOIN_COMMIT: handlers.unary(CommitRequest, self._status),
+            JOIN_WITHDRAW: handlers.unary(JoinStatusRequest, self._status),
         }
 
     def reject_clients(self) -> None:

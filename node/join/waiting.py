@@ -28,12 +28,14 @@ from kvorum.node.capabilities import THIS_RELEASE
 from kvorum.node.cluster_settings import NO_FLAG
 from kvorum.node.eligibility import REASONS, Action, Fence, FenceCause, Verdict
 from kvorum.node.identity import InitialMember, MemberIdentity
+from kvorum.node.join import from_etcd
 from kvorum.node.join.rules import update_hint
 from kvorum.node.join.steps import StepLog
 from kvorum.node.start import ids
 from kvorum.pb.join_pb2 import (
     AgreeRequest,
     CommitRequest,
+    EtcdCopy,
     InitResponse,
     JoinRequest,
     JoinResponse,
@@ -54,6 +56,8 @@ JOIN_STATUS: Final = "/kvorum.Peer/JoinStatus"
 JOIN_AGREE: Final = "/kvorum.Peer/Agree"
 JOIN_COMMIT: Final = "/kvorum.Peer/Commit"
 JOIN_UPLOAD: Final = "/kvorum.Peer/Upload"
+JOIN_SEND: Final = "/kvorum.Peer/Send"
+JOIN_WITHDRAW: Final = "/kvorum.Peer/Withdraw"
 JOIN_REQUEST: Final = "/kvorum.Peer/Join"
 """The calls on the peer port. The last returns a JoinResponse, and the others a JoinStatus."""
 
@@ -87,6 +91,8 @@ class Settings(NamedTuple):
     """To the installer, a cluster whose members are all down looks like a new one, which gets authentication. A
     member that joined with that setting would impose it on that cluster."""
     quota_flag: int = NO_FLAG
+    read_etcd_copy: Callable[[], EtcdCopy | None] | None = None
+    """Set if the member replaces etcd. It returns None while the copy is unusable."""
 
 
 class Candidate(NamedTuple):
@@ -201,6 +207,8 @@ class WaitingMember:
         status.instance, status.can_restore = self._instance, True
         if isinstance(state, Candidate) and self.identity is None:
             status.id, status.agreed_cluster_id = state.id, state.agreed_cluster_id
+            if settings.read_etcd_copy:
+                status.MergeFrom(JoinStatus(replaces_etcd=True, etcd=settings.read_etcd_copy()))
         else:
             identity = self.identity if isinstance(state, Candidate) else state.identity
             assert identity is not None
@@ -300,6 +308,8 @@ class WaitingMember:
         for url, status in statuses.items():
             if status.cluster_id:
                 urls_by_cluster.setdefault(status.cluster_id, []).append(url)
+        if not urls_by_cluster and self._settings.read_etcd_copy:
+            return "it replaces etcd: once all members do, run `kvorumctl cluster init --from-etcd`"
         if not urls_by_cluster:
             return self._unlisted_cluster() or (
                 "it has no data, and no listed member has any: run `kvorumctl cluster init` to create an empty "
@@ -395,7 +405,7 @@ class WaitingMember:
         yield from commit_all(cluster)
         return cluster
 
-    def query_candidates(self) -> Steps[list[JoinStatus]]:
+    def query_candidates(self, *, is_from_etcd: bool = False) -> Steps[list[JoinStatus]]:
         """Returns the statuses of the listed members, sorted by ID. Raises ApiError unless all may create a cluster.
 
         It calls itself like any other member, which also checks its own address.
@@ -408,6 +418,9 @@ class WaitingMember:
                     raise rejection(f"the member at {url} has data of cluster {status.cluster_id:x}")
         statuses, failures = yield from _query(listed_urls)
         self._check_init(statuses, failures)
+        for status in statuses.values():
+            if status.replaces_etcd and not is_from_etcd:
+                raise rejection(f"{status.name} {from_etcd.NEEDS_FROM_ETCD}")
         return sorted(statuses.values(), key=lambda status: status.id)
 
     def _check_init(self, statuses: Statuses, failures: str) -> None:
@@ -443,7 +456,7 @@ class WaitingMember:
         if reason := self._unlisted_cluster():
             raise retryable(reason)
         try:
-            RestorePlan.FromString(request.restore)
+            plan = RestorePlan.FromString(request.restore)
             members = _initial_members(request.members)
             for url in (url for member in members for url in member.peer_urls):
                 parse_url(url)
@@ -451,6 +464,9 @@ class WaitingMember:
             raise rejection("the proposal has an invalid plan") from None
         except ValueError as error:
             raise rejection(f"the proposal has an invalid member: {error}") from None
+        read_copy = self._settings.read_etcd_copy
+        if read_copy and not from_etcd.covers(plan, read_copy()):
+            raise rejection("the proposal may lack writes of the etcd that this member replaces")
         own = InitialMember(candidate.id, self._settings.name, tuple(sorted(self._settings.peer_urls)))
         distinct_ids = {member.id for member in members} - {0}
         if own not in members or not len(members) == len(distinct_ids) == len(self._settings.listed_urls):
@@ -461,6 +477,12 @@ class WaitingMember:
             agreed = candidate._replace(agreed=members, restore=request.restore)
             self._disk.save_candidate(agreed)
             self._state = agreed
+        return self.status()
+
+    def withdraw(self) -> JoinStatus:
+        """Voids the member's agreement for good, unless it has committed. An abort of `--from-etcd` requests this."""
+        if self.identity is None and isinstance(self._state, Candidate) and self._settings.read_etcd_copy:
+            self._state = self._new_candidate()
         return self.status()
 
     def commit(self, request: CommitRequest) -> JoinStatus:

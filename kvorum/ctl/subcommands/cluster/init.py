@@ -30,12 +30,23 @@ def init(invocation: Invocation) -> None:
     invocation.require_arguments(0, "cluster init takes no arguments")
     reject_keyspace(invocation.flags)
     if "from" in invocation.flags.changed:
+        if invocation.flags["from-etcd"]:
+            raise CommandFailed("--from-etcd cannot be combined with --from", EXIT_BAD_ARGUMENTS)
         from kvorum.ctl.subcommands.cluster.restore import restore  # a large import
 
         restore(invocation)
         return
     if given := [flag.name for flag in RESTORE_FLAGS if flag.name in invocation.flags.changed]:
         raise CommandFailed(f"--{given[0]} requires --from", EXIT_BAD_ARGUMENTS)
+    if invocation.flags["from-etcd"]:
+        from kvorum.ctl.subcommands.cluster.from_etcd import init_from_etcd  # a large import
+
+        init_from_etcd(invocation)
+    else:
+        _init_empty(invocation)
+
+
+def _init_empty(invocation: Invocation) -> None:
     session = Session(invocation)
     client = session.unauthenticated_client  # no user exists yet
     deadline = time.monotonic() + invocation.flags["wait"] / 1e9

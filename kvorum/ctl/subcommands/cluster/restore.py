@@ -61,7 +61,7 @@ class WaitingMembers:
     async def call(self, method: api.Method[Any, RestoreResponse], request: Any) -> RestoreResponse:
         """Raises ClusterRuns and CommandFailed."""
         deadline, reported = time.monotonic() + self._wait_s, ""
-        timeout_s = CALL_TIMEOUT_S if method is UPLOAD else MIN_TIMEOUT_S
+        timeout_s = CALL_TIMEOUT_S if method is UPLOAD or request.from_etcd else MIN_TIMEOUT_S
         while True:
             try:
                 return await self._client.call(method, request, timeout=timeout_s)
@@ -118,7 +118,7 @@ async def restore(context: OperatorContext) -> None:
                 await waiting.restore(snapshot, plan)
         except ClusterRuns:
             pass  # `_require_source` checks whether this restore has created it
-    members = await _wait_for_members(context, source_id, wait_s)
+    members = await wait_for_members(context, source_id, wait_s)
     activated = await _activate(context, is_confirmed=is_new)
     cluster = await OperatorClient(context.keyspaces.connection).peek()
     _show(context, cluster, members, activated, is_new)
@@ -185,7 +185,7 @@ def _names(entries: Sequence[CatalogEntry]) -> str:
     return ", ".join(entry.name or DEFAULT_KEYSPACE for entry in entries)
 
 
-async def _wait_for_members(context: OperatorContext, source_id: bytes, wait_s: float) -> Sequence[Member]:
+async def wait_for_members(context: OperatorContext, source_id: bytes, wait_s: float) -> Sequence[Member]:
     """Waits until every member has started and votes. Raises CommandFailed if the cluster has another source."""
     connection, deadline = context.keyspaces.connection, time.monotonic() + wait_s
     while True:
