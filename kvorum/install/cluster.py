@@ -22,7 +22,7 @@ from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session, create_client
 from kvorum.ctl.subcommands.cluster.survey import Survey, survey
 from kvorum.errors import Code
-from kvorum.install import credentials, steps
+from kvorum.install import credentials, env_file, own_files, steps
 from kvorum.install.interfaces import Peers
 from kvorum.install.safety import Cause, Obstacle, advice, go_back_advice, stop_obstacle
 from kvorum.node import tls
@@ -65,6 +65,13 @@ def _temporary_credentials(config: Config) -> Iterator[str]:
         for name, text in files.items():
             Path(directory, name).write_text(text)
         yield directory
+
+
+def _installed_variables() -> dict[str, str]:
+    """Returns kvorumctl's settings for a member with the operator's own PKI."""
+    path = Path(own_files.ROOT_ENV)
+    lines = path.read_text().splitlines(keepends=True) if Path(own_files.SOURCES).exists() and path.exists() else []
+    return env_file.read("".join(line.removeprefix("export ") for line in lines))
 
 
 def _peer_tls(config: Config, directory: str) -> PeerTls:
@@ -141,7 +148,7 @@ class RestartLock:
         if directory:
             environ = {f"KVORUMCTL_{name.upper()}": value for name, value in flags.items()}
         else:
-            environ = {**os.environ, "KVORUMCTL_ENDPOINTS": flags["endpoints"]}
+            environ = {**_installed_variables(), **os.environ, "KVORUMCTL_ENDPOINTS": flags["endpoints"]}
         self._config = config
         self._session = Session(parse_command_line(ROOT, ["cluster", "status"]), environ=environ)
 

@@ -17,11 +17,12 @@ from kvorum.base.cli.security_settings import is_security_setting
 from kvorum.base.sizes import parse_size
 from kvorum.base.telemetry.log import JOURNAL
 from kvorum.base.telemetry.streams import STREAM_NAMES
-from kvorum.install import output, plan, renewal, server_file
+from kvorum.install import output, own_files, plan, renewal, server_file, takeover
 from kvorum.install.changes import Changes, Locking
+from kvorum.install.configure import Request
 from kvorum.install.execute import execute
 from kvorum.install.host import Host, this_release
-from kvorum.install.interfaces import Machine
+from kvorum.install.interfaces import EtcdOptions, Machine
 from kvorum.install.layout import MEMBER, SERVERS, Role
 from kvorum.node.datadir import DataDirError
 from kvorum.node.flags import command_line
@@ -44,6 +45,15 @@ _INSTALL_FLAGS: Final = (
     _FEATURES_UNUSED,
     switch("without-mtls", "Install a member or proxy that does not require client certificates."),
     switch("force", "Like --without-mtls. It also restarts a member without the lock if the cluster grants none."),
+)
+_MEMBER_FLAGS: Final = (
+    switch("from-etcd", "Stop this machine's etcd, and take over its settings and data."),
+    text("etcd-unit", "With --from-etcd, the systemd unit of etcd.", "etcd"),
+    switch("leave-behind", "With --from-etcd, go ahead although etcd's v2 keys are not converted."),
+    switch("abort", "With --from-etcd, remove the member and start etcd again, unless kvorum's cluster exists."),
+    text("cert", "With your own PKI, a client certificate for kvorumctl, restarts and snapshots."),
+    text("key", "The private key of --cert."),
+    text("cacert", "The CA bundle with which kvorumctl verifies the members; by default, --trusted-ca-file."),
 )
 _UPGRADE_FLAGS: Final = (
     *_COMMON_FLAGS,
@@ -71,6 +81,7 @@ INSTALL: Final = Command(
             name,
             f"Install a {name}. It takes the flags of `{server} --help`.",
             f"{__name__}:install",
+            flags=_MEMBER_FLAGS if name == "member" else (),
             forwards_flags=True,
             example=example,
         )
@@ -105,7 +116,37 @@ def install(call: Invocation) -> None:
     role = _role_named(call.command.name)
     given = read_flags(role, call.flags.arguments)
     outcome = f"Installed the {role.name} with release {__version__}. Its settings are in {role.settings_file}."
-    _run(call, outcome, lambda changes, host: plan.install(changes, this_release(host), role, given, dict(os.environ)))
+    client = _client_files(call.flags) if role == MEMBER else {}
+    etcd = _etcd_options(call.flags) if role == MEMBER else None
+
+    def make_plan(changes: Changes, host: Host) -> None:
+        request = Request(role, this_release(host), given, dict(os.environ), enables=True, client=client)
+        if etcd is None:
+            plan.install_role(changes, request)
+        else:
+            takeover.install(changes, request, etcd)
+
+    if _is_set(call.flags, "abort"):
+        _run(call, "Removed the member, and started etcd.", lambda changes, _host: takeover.abort(changes))
+    else:
+        _run(call, outcome, make_plan)
+
+
+def _client_files(flags: ParsedFlags) -> dict[str, str]:
+    files = {name: flags[name] for name in own_files.CLIENT_FLAGS if name in flags.changed}
+    if ("cert" in files) != ("key" in files) or not all(path and path.isprintable() for path in files.values()):
+        raise BadFlag("--cert and --key go together, and like --cacert they need a path")
+    return {name: os.path.normpath(Path(path).absolute()) for name, path in files.items()}
+
+
+def _etcd_options(flags: ParsedFlags) -> EtcdOptions | None:
+    if not flags["from-etcd"]:
+        for name in flags.changed & {"etcd-unit", "leave-behind", "abort"}:
+            raise BadFlag(f"--{name} requires --from-etcd")
+        return None
+    if not re.fullmatch(r"\w[\w:.@-]*", flags["etcd-unit"], re.ASCII):
+        raise BadFlag("--etcd-unit must be the name of one unit")
+    return EtcdOptions(flags["etcd-unit"], flags["leave-behind"])
 
 
 def upgrade(call: Invocation) -> None:
@@ -121,7 +162,7 @@ def uninstall(call: Invocation) -> None:
 
 def renew(call: Invocation) -> None:
     call.require_arguments(0, "renew takes no arguments")
-    _run(call, "The certificates of root and the backup are up to date.", lambda changes, _host: renewal.renew(changes))
+    _run(call, "The certificates are up to date.", lambda changes, _host: renewal.renew(changes))
 
 
 def _role_named(name: str) -> Role:

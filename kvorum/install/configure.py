@@ -3,13 +3,14 @@
 `configure_member` and `configure_server` then validate the result, and plan the files that it needs.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from kvorum.install import defaults, history
 from kvorum.install.interfaces import Peers, Release, Values
 from kvorum.install.layout import Role
 from kvorum.install.record import Record
+from kvorum.install.steps import Step
 from kvorum.install.units import Unit
 from kvorum.node.config import Config
 
@@ -23,6 +24,11 @@ class Request(NamedTuple):
     environ: Mapping[str, str] = {}
     enables: bool = False
     """Whether the command names this role, and so enables and starts its unit."""
+    client: Mapping[str, str] = {}
+    """For a member with the operator's own PKI, kvorumctl's --cacert, --cert and --key."""
+    replaces_etcd: bool = False
+    before_start: Sequence[Step] = ()
+    """Steps that follow the role's files, and precede its enabling and start."""
 
 
 class Settings(NamedTuple):
@@ -55,7 +61,7 @@ class Configured(NamedTuple):
 
 def accepted_settings(request: Request, record: Record, settings: Settings) -> Values | None:
     """Returns the settings in which a mistake is not new, or None if that holds for any."""
-    if not request.enables:
+    if not request.enables or request.replaces_etcd:
         return None
     return {} if settings.is_first else history.last_settings(record, settings.old)
 

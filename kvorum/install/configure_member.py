@@ -6,15 +6,28 @@ from typing import Final
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.telemetry.log import Level
-from kvorum.install import credentials, defaults, env_file, files, history, member_file, mistakes, new_cluster, sandbox
+from kvorum.install import (
+    credentials,
+    defaults,
+    env_file,
+    files,
+    history,
+    member_file,
+    mistakes,
+    new_cluster,
+    own_files,
+    sandbox,
+)
 from kvorum.install.changes import Changes
 from kvorum.install.configure import Configured, Request, Settings, accepted_settings, merge, with_defaults
 from kvorum.install.interfaces import Machine, Peers, Release, Values
 from kvorum.install.layout import BACKUP, MEMBER, SNAPSHOT
 from kvorum.install.member_file import has_data
 from kvorum.install.record import Record
+from kvorum.install.steps import MakeDirectory
 from kvorum.install.units import Unit, write_unit
 from kvorum.node.config import Config
+from kvorum.node.datadir import ETCD_COPY
 from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.node.flags.table import SECRETS
 
@@ -31,7 +44,7 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
     is_first = not (_was_installed(machine, record, old) or has_data(machine, before))
     values = with_defaults(MEMBER, unit, old, given, machine.memory_bytes, is_first=is_first)
     if is_first:
-        defaults.check_first_flags(MEMBER, values, without_mtls=changes.without_mtls)
+        defaults.check_first_flags(MEMBER, values, without_mtls=changes.without_mtls or request.replaces_etcd)
 
     config, log_records = member_file.parse(member_file.edit(data, values))
     accepted = accepted_settings(request, record, Settings(old, given, values, is_first))
@@ -39,15 +52,19 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
     running = config if is_first else before
     findings = machine.check_member(config, values)
     mistakes.report(changes, findings.mistakes, accepted, values)
-    peers = machine.peers(running if has_data(machine, running) else config)
+    peers = Peers() if request.replaces_etcd else machine.peers(running if has_data(machine, running) else config)
     _check_recovery(running, config, given, peers)
     _check_data_is_kept(machine, running, config, given)
 
-    values |= files.place_inputs(changes, MEMBER, unit, values, old, given)
+    values |= _place_inputs(changes, request, unit, values, old)
     sandbox.provide(changes, MEMBER, unit, values, findings)
     directories = files.place_outputs(changes, MEMBER, unit, values, values if is_first else given)
     settings = Settings(old, given, values, is_first)
-    values, keeps_marker = new_cluster.apply_defaults(changes, settings, running, config, peers, unit.user)
+    if request.replaces_etcd:
+        keeps_marker = False
+        _prepare_for_copy(changes, config, unit.user)
+    else:
+        values, keeps_marker = new_cluster.apply_defaults(changes, settings, running, config, peers, unit.user)
     next_config = _write_settings(changes, unit, data, values)
     history.report(changes, MEMBER, record, old, values)
     if not keeps_marker:
@@ -68,6 +85,25 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
         settings=history.for_record(values),
         next_member=next_config,
     )
+
+
+def _place_inputs(changes: Changes, request: Request, unit: Unit, values: Values, old: Values) -> dict[str, str]:
+    """Returns the paths at which the member finds its files."""
+    copies: dict[str, str] = {}
+    if "cluster-secret" in values:
+        if request.client:
+            raise CommandFailed("a member with a cluster secret issues root's certificate: omit --cert and --cacert")
+    elif request.client or request.replaces_etcd or changes.read(own_files.SOURCES):
+        copies = own_files.follow(changes, request.given, request.client, unit.user)
+    others = {name: value for name, value in values.items() if name not in copies}
+    return copies | files.place_inputs(changes, MEMBER, unit, others, old, request.given)
+
+
+def _prepare_for_copy(changes: Changes, config: Config, user: str) -> None:
+    """The copy's directory precedes the settings, so that the member can never start as an ordinary empty one."""
+    for directory in (config.data_dir, f"{config.data_dir}/{ETCD_COPY}"):
+        if changes.machine.info(directory) is None:
+            changes.add(MakeDirectory(directory, user))
 
 
 def _settings_file(changes: Changes, release: Release) -> bytes:
@@ -110,6 +146,8 @@ def _check_data_is_kept(machine: Machine, running: Config, config: Config, given
             f"the member has data in {running.data_dir}, and would start without it or its WAL",
             hint="Stop it and move the files first.",
         )
+    if config.data_dir != running.data_dir and machine.info(f"{running.data_dir}/{ETCD_COPY}"):
+        raise CommandFailed(f"the member has etcd's data in {running.data_dir}, and would start without it")
     is_bootstrap = config.join is None and not has_data(machine, config)
     if is_bootstrap and "initial-cluster-state" not in given:
         raise CommandFailed(
@@ -123,6 +161,7 @@ def _write_settings(changes: Changes, unit: Unit, old_data: bytes, values: Value
     config = member_file.parse(data).config
     _warn_of_old_backup_endpoints(changes, config)
     credentials.provide(changes, config, unit.user)
+    own_files.write_environments(changes, config)
     has_password = bool(SECRETS & values.keys())
     changes.write(MEMBER.settings_file, data, unit.user if has_password else "")
     return config

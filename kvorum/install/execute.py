@@ -13,12 +13,13 @@ from urllib.parse import urlsplit
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net.http import Connection
 from kvorum.base.runtime.durable_files import durable_file, sync_entry
-from kvorum.install import steps
+from kvorum.install import etcd_data, etcd_unit, steps, takeover
 from kvorum.install.cluster import HEALTH_WAIT_S, RestartLock
 from kvorum.install.file_list import copy_listed
-from kvorum.install.host import account, run, unit_properties
-from kvorum.install.layout import ETC, RELEASES, UNITS, is_within
+from kvorum.install.host import Host, account
+from kvorum.install.layout import ETC, MEMBER, RELEASES, UNITS, is_within
 from kvorum.install.safety import go_back_advice
+from kvorum.install.systemctl import run, unit_properties
 
 POLL_S: Final = 0.2
 SHORT_WAIT_S: Final = 15.0
@@ -109,6 +110,27 @@ def apply(step: steps.Step) -> None:
             run("systemctl", *arguments.split())
         case steps.Restart(unit):
             _restart(unit)
+        case _:
+            _apply_for_etcd(step)
+
+
+def _apply_for_etcd(step: steps.Step) -> None:
+    match step:
+        case steps.StopEtcd(unit, fence):
+            etcd_unit.stop(unit, fence)
+        case steps.CopyEtcd(etcd, owner):
+            copy = etcd_data.copy_data(etcd, etcd.member_dir, account(owner))
+            report(f"its log ends at term {copy.last_term}, index {copy.last_index}")
+        case steps.Withdraw(etcd):
+            try:
+                takeover.check_abort(Host(), etcd, withdraws=True)
+            except CommandFailed:
+                run("systemctl", "enable", "--now", "--no-block", MEMBER.unit)
+                raise
+        case steps.DeleteTree(path):
+            if Path(path).exists():
+                shutil.rmtree(path)
+                sync_entry(Path(path))
         case _:
             raise AssertionError(step)
 

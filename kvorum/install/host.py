@@ -7,48 +7,33 @@ import pwd
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 import kvorum
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.runtime.memory import cgroup_limit_bytes
-from kvorum.install import checks, cluster
-from kvorum.install.interfaces import FileInfo, Findings, Handshakes, Peers, Release, UnitState, Values
+from kvorum.install import checks, cluster, etcd_survey
+from kvorum.install.interfaces import (
+    EtcdOptions,
+    EtcdPeer,
+    EtcdSurvey,
+    FileInfo,
+    Findings,
+    Handshakes,
+    Peers,
+    Release,
+    UnitState,
+    Values,
+)
 from kvorum.install.layout import FILE_LIST, HIDDEN, MEMBER, RELEASES, Role, is_within
+from kvorum.install.systemctl import unit_pids, unit_properties
 from kvorum.node.capabilities import BACKUP_EXPECTATION, CAPABILITIES
 from kvorum.node.config import Config
 from kvorum.tools.backup.layout import FORMAT as BACKUP_FORMAT
 
 _NOBODY: Final = 65534
-_ENVIRONMENT: Final = {"PATH": f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C"}
-
-
-def run(*command: str) -> str:
-    process = subprocess.run(command, capture_output=True, text=True, errors="replace", env=_ENVIRONMENT)
-    if process.returncode:
-        raise CommandFailed(f"`{' '.join(command)}` failed: {process.stderr.strip()}")
-    return process.stdout
-
-
-def unit_properties(unit: str) -> dict[str, str]:
-    names = "UnitFileState,ActiveState,SubState,MainPID,InvocationID,StatusText,Job,ExecMainStartTimestampMonotonic"
-    lines = run("systemctl", "show", "--all", f"--property={names}", unit).splitlines()
-    return dict.fromkeys(names.split(","), "") | {name: text for name, _, text in (x.partition("=") for x in lines)}
-
-
-def _pids(role: Role) -> list[int]:
-    """Returns the processes of the role's unit, which are those in the cgroup of its main process."""
-    main = int(unit_properties(role.unit)["MainPID"] or 0)
-    if not main:
-        return []
-    cgroups = {}
-    for file in Path("/proc").glob("[0-9]*/cgroup"):
-        with suppress(OSError):  # The process has just exited.
-            cgroups[int(file.parent.name)] = file.read_text()
-    return [pid for pid, cgroup in cgroups.items() if cgroup == cgroups.get(main)] or [main]
 
 
 def _group_id(group: str) -> int:
@@ -67,6 +52,8 @@ class Host:
             filter(None, (os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"), cgroup_limit_bytes()))
         )
         self.first_unprivileged_port = int(self.read("/proc/sys/net/ipv4/ip_unprivileged_port_start") or 1024)
+        self._etcd_pids: list[int] = []
+        """Those of the surveyed etcd, whose ports the member takes over."""
 
     def read(self, path: str) -> bytes | None:
         return Path(path).read_bytes() if Path(path).exists() else None
@@ -112,10 +99,17 @@ class Host:
         return cluster.query_peers(config)
 
     def check_member(self, config: Config, flags: Values) -> Findings:
-        return checks.check_member(config, flags, _pids(MEMBER))
+        return checks.check_member(config, flags, unit_pids(MEMBER.unit) + self._etcd_pids)
+
+    def survey_etcd(self, options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
+        self._etcd_pids = unit_pids(options.unit)
+        return etcd_survey.survey(options._replace(unit=unit_properties(options.unit, "Id")["Id"]), given, client)
+
+    def query_others(self, config: Config, cluster_id: int, *, withdraws: bool) -> Mapping[str, EtcdPeer]:
+        return etcd_survey.query_others(config, cluster_id, withdraws=withdraws)
 
     def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> Findings:
-        return checks.check_server(role, flags, variables, _pids(role), has_new_store=has_new_store)
+        return checks.check_server(role, flags, variables, unit_pids(role.unit), has_new_store=has_new_store)
 
     def try_credentials(self, flags: Values, variables: Values) -> Handshakes:
         return checks.try_credentials(flags, variables)

@@ -1,9 +1,10 @@
 """The inputs of a plan: the release to install, and a read-only view of the machine and its cluster."""
 
 from collections.abc import Mapping, Sequence
+from enum import Enum, auto
 from typing import NamedTuple, Protocol
 
-from kvorum.install.layout import Role
+from kvorum.install.layout import MEMBER, UNITS, Role
 from kvorum.node.config import Config
 
 Values = Mapping[str, str]
@@ -75,6 +76,46 @@ class Handshakes(NamedTuple):
     rejections: Sequence[str] = ()
 
 
+class EtcdOptions(NamedTuple):
+    unit: str = "etcd"
+    leaves_v2_behind: bool = False
+
+
+class Etcd(NamedTuple):
+    """The etcd that this machine's member replaces."""
+
+    unit: str
+    data_dir: str
+    wal_dir: str
+    cluster_id: int = 0
+    member_id: int = 0
+    member_ids: Sequence[int] = ()
+    settings: Mapping[str, str] = {}
+    """Its settings, translated for the member."""
+    member_dir: str = MEMBER.state_dir
+    """The member's data directory."""
+
+    @property
+    def fence(self) -> str:
+        """The drop-in that keeps its unit from starting. It sorts last, so that no other one resets its condition."""
+        return f"{UNITS}/{self.unit}.d/zz-kvorum.conf"
+
+
+class EtcdSurvey(NamedTuple):
+    etcd: Etcd
+    obstacles: Sequence[str] = ()
+    warnings: Sequence[str] = ()
+
+
+class EtcdPeer(Enum):
+    """The state of another machine during `--from-etcd`."""
+
+    ETCD = auto()
+    WAITING = auto()
+    COMMITTED = auto()
+    UNKNOWN = auto()
+
+
 class Machine(Protocol):
     now_s: float
     memory_bytes: int
@@ -105,6 +146,12 @@ class Machine(Protocol):
 
     def check_member(self, config: Config, flags: Values) -> Findings:
         """Raises CommandFailed if the member would not start."""
+
+    def survey_etcd(self, options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
+        """Examines the running etcd. Raises CommandFailed if there is none."""
+
+    def query_others(self, config: Config, cluster_id: int, *, withdraws: bool) -> Mapping[str, EtcdPeer]:
+        """Returns the other members' states by their peer URLs. `cluster_id` is etcd's."""
 
     def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> Findings:
         """Raises CommandFailed if a proxy, gateway or backup would not start."""

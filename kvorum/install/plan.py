@@ -18,12 +18,18 @@ _STATUS: Final = "`kvorumctl cluster status`"
 
 def install(changes: Changes, release: Release, role: Role, given: Values, environ: Values) -> None:
     """Installs a role, or changes the given flags of an installed one."""
+    install_role(changes, Request(role, release, given, environ, enables=True))
+
+
+def install_role(changes: Changes, request: Request) -> None:
     machine = changes.machine
+    role = request.role
+    release = request.release
     on_other_releases = [other for other in ROLES if machine.link_target(other.link) not in ("", release.path)]
     for other in on_other_releases:
         _check_is_not_newer(machine, other, release)
     leaked_files.protect(changes)
-    configured = plan_role(changes, Request(role, release, given, environ, enables=True))
+    configured = plan_role(changes, request)
     for companion in role.companions:
         is_masked = changes.read(companion.unit_file) == b""
         if not is_masked:
@@ -33,7 +39,7 @@ def install(changes: Changes, release: Release, role: Role, given: Values, envir
     if any(other != role and other.is_server for other in on_other_releases):
         changes.notes.append("Other roles on this machine run another release, until you run `kvorum upgrade`.")
     _check_file_systems(changes)
-    changes.notes.append(f"Next: {_next_step(changes, role, given, configured)}.")
+    changes.notes.append(f"Next: {_next_step(changes, role, request.given, configured)}.")
 
 
 def _check_is_not_newer(machine: Machine, role: Role, release: Release) -> None:

@@ -153,6 +153,7 @@ def _steps(facts: Facts, decision: Decision, *, is_lock_optional: bool) -> list[
     steps += facts.file_steps
     if facts.is_outdated:
         steps.append(RELOAD)
+    steps += facts.request.before_start
     if facts.request.enables and not facts.state.is_enabled:
         steps.append(Systemctl(f"enable {role.unit}"))
     if decision.starts_a_process:

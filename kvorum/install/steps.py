@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import ClassVar, Final
 
+from kvorum.install.interfaces import Etcd
 from kvorum.node.config import Config
 
 
@@ -75,6 +76,34 @@ class WriteRecord(Write):
 class Remove(Step):
     TEXT = "remove {path}"
     path: str
+
+
+@dataclass
+class DeleteTree(Step):
+    TEXT = "delete {path}"
+    path: str
+
+
+@dataclass
+class StopEtcd(Step):
+    TEXT = "stop {unit}"
+    unit: str
+    fence: str
+
+
+@dataclass
+class CopyEtcd(Step):
+    TEXT = "copy etcd's data from {etcd.data_dir} to {etcd.member_dir}"
+    etcd: Etcd
+    owner: str
+
+
+@dataclass
+class Withdraw(Step):
+    """Fails, and starts the member again, if kvorum may have served."""
+
+    TEXT = "make sure that the members can no longer create the cluster"
+    etcd: Etcd
 
 
 @dataclass

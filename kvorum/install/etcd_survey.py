@@ -1,0 +1,207 @@
+"""Examines the running etcd of this machine, and collects every obstacle to replacing it."""
+
+import asyncio
+import os
+import shutil
+import ssl
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from http.client import HTTPException, HTTPMessage
+from pathlib import Path
+from typing import Final
+
+import orjson
+
+from kvorum import Client, EtcdError
+from kvorum.base.cli.commands import CommandFailed, parse_command_line
+from kvorum.base.cli.tables import format_size
+from kvorum.base.net.urls import Url, parse_url
+from kvorum.base.wire import tls as wire_tls
+from kvorum.base.wire.tls.causes import CLIENT, SERVER
+from kvorum.base.wire.tls.checks import find_problems
+from kvorum.client import api
+from kvorum.ctl.commands import ROOT
+from kvorum.ctl.session import Session, create_client
+from kvorum.errors import Code
+from kvorum.install import etcd_settings, etcd_unit, member_file
+from kvorum.install.interfaces import Etcd, EtcdOptions, EtcdPeer, EtcdSurvey, Values
+from kvorum.install.layout import MEMBER
+from kvorum.install.own_files import client_files
+from kvorum.node import tls
+from kvorum.node.config import Config
+from kvorum.node.datadir import NEW_WAL_BYTES
+from kvorum.node.join.calls import TIMEOUT_S, send_all
+from kvorum.node.join.staging import SPACE_FACTOR
+from kvorum.node.join.waiting import JOIN_STATUS, JOIN_WITHDRAW, Call
+from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, RemoteMember, read_cluster_id, read_members
+from kvorum.node.start.remote_http import connection_to
+from kvorum.pb.join_pb2 import JoinStatus, JoinStatusRequest
+from kvorum.pb.rpc_pb2 import StatusRequest
+
+PEER_WAIT_S: Final = 20.0
+"""Another machine's ports are closed between the stop of its etcd and the start of its member."""
+
+_HTTP_ERRORS: Final = (OSError, ValueError, HTTPException)
+_NEEDS_LOGIN: Final = (Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
+
+
+def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
+    """No check needs a quorum, because etcd may have stopped on the other machines. Raises CommandFailed."""
+    process = etcd_unit.find_process(options.unit)
+    values, obstacles, warnings = etcd_settings.translate(
+        process.arguments, process.environ, process.directory, lambda path: Path(path).read_bytes()
+    )
+    etcd = Etcd(options.unit, process.data_dir, process.wal_dir, settings=values)
+    obstacles += etcd_unit.dependency_obstacles(options.unit)
+    obstacles += _space_obstacles(process.data_dir, given.get("data-dir", MEMBER.state_dir))
+    client = client_files(client, {**values, **given})
+    try:
+        urls = values["initial-advertise-peer-urls"]
+        config = _config({"join": urls, "advertise-client-urls": "http://localhost:2379", **values, **given})
+        obstacles += _certificate_obstacles(config, client)
+        cluster_id, members = _own_view(config)
+        obstacles += etcd_settings.membership_obstacles(values["name"], members)
+        for own in [member for member in members if member.name == values["name"]][:1]:
+            settings = values | etcd_settings.membership_settings(own, members)
+            member_ids = [member.id for member in members]
+            etcd = etcd._replace(cluster_id=cluster_id, member_id=own.id, member_ids=member_ids, settings=settings)
+            obstacles += _client_obstacles(own.client_urls[0], client)
+            if settings.get("enable-v2") == "true" and not options.leaves_v2_behind:
+                obstacles += _v2_obstacles(settings.get("listen-client-http-urls") or own.client_urls[0], client)
+        obstacles += _peer_obstacles(config, members)
+    except (CommandFailed, OSError) as error:
+        obstacles.append(str(error))
+    return EtcdSurvey(etcd, obstacles, warnings)
+
+
+def _config(values: Values) -> Config:
+    return member_file.parse(member_file.edit(b"", {name: value for name, value in values.items() if value})).config
+
+
+def _space_obstacles(etcd_dir: str, data_dir: str) -> Iterator[str]:
+    needed_bytes = (1 + SPACE_FACTOR) * Path(etcd_dir, "member/snap/db").stat().st_size + NEW_WAL_BYTES
+    existing = next(path for path in (Path(data_dir), *Path(data_dir).parents) if path.exists())
+    free_bytes = shutil.disk_usage(existing).free
+    if free_bytes < needed_bytes:
+        yield f"{data_dir} needs {format_size(needed_bytes)} of disk space, and has {format_size(free_bytes)}"
+    if Path(data_dir).resolve().is_relative_to(etcd_dir):
+        yield f"--data-dir must be outside etcd's {etcd_dir}, which stays untouched"
+
+
+def _certificate_obstacles(config: Config, client: Values) -> Iterator[str]:
+    uses = []
+    if (server := config.client_tls) and not config.auto_tls:
+        uses.append((SERVER, server.cert_file, server.key_file, client.get("cacert", "")))
+        if "cert" in client:
+            uses.append((CLIENT, client["cert"], client["key"], server.trusted_ca_file or client.get("cacert", "")))
+        elif tls.requires_certificates(server):
+            yield "etcd requires a client certificate: name one for kvorumctl with --cert and --key"
+    if (peer := config.peer_tls).cert_file and not peer.auto:
+        uses.append((SERVER, peer.cert_file, peer.key_file, peer.trusted_ca_file))
+        if tls.requires_certificates(peer):
+            uses.append((CLIENT, peer.client_cert_file, peer.client_key_file, peer.trusted_ca_file))
+    for purpose, certificate, key, ca in dict.fromkeys(uses):
+        yield from (f"{certificate}: {problem}" for problem in find_problems(purpose, certificate, key, ca))
+
+
+def _peer_context(config: Config) -> ssl.SSLContext:
+    files = config.peer_tls
+    context = tls.client_context(replace(files, client_cert_file="", client_key_file="") if files.auto else files)
+    context.set_alpn_protocols(["http/1.1"])
+    return context
+
+
+def _get(url: Url, context: ssl.SSLContext, path: str) -> tuple[HTTPMessage, bytes]:
+    connection = connection_to(url, context, TIMEOUT_S)
+    with connection.deadline(TIMEOUT_S):
+        return connection.get(path)
+
+
+def _member_list(url: Url, context: ssl.SSLContext) -> tuple[int, Sequence[RemoteMember]]:
+    headers, body = _get(url, context, "/members")
+    return read_cluster_id(headers.get(CLUSTER_ID_HEADER, "")), read_members(body)
+
+
+def _own_view(config: Config) -> tuple[int, Sequence[RemoteMember]]:
+    """Returns etcd's cluster ID and members from its peer port, which needs no login."""
+    errors = []
+    for url in dict.fromkeys((*config.initial_advertise_peer_urls, *config.listen_peer_urls)):
+        try:
+            return _member_list(url, _peer_context(config))
+        except _HTTP_ERRORS as error:
+            errors.append(f"{url}: {error}")
+    raise CommandFailed(f"cannot list etcd's members: {'; '.join(errors)}")
+
+
+def _peer_obstacles(config: Config, members: Sequence[RemoteMember]) -> Iterator[str]:
+    """Every member must take part. Its port may belong to etcd or to kvorum, so this tries only the handshake."""
+    context = _peer_context(config)
+    deadline = time.monotonic() + PEER_WAIT_S
+    for member in filter(lambda member: member.name, members):
+        while (error := _handshake_error(member.peer_urls[0], context)) and time.monotonic() < deadline:
+            time.sleep(0.5)
+        if error:
+            yield f"cannot reach etcd's member {member.name} at {member.peer_urls[0]} ({error}): repair or remove it"
+
+
+def _handshake_error(url: str, context: ssl.SSLContext) -> str:
+    connection = connection_to(parse_url(url), context, TIMEOUT_S)
+    try:
+        with connection.deadline(TIMEOUT_S):
+            connection.connect()
+    except _HTTP_ERRORS as error:
+        return str(error)
+    return ""
+
+
+def _client_obstacles(url: str, client: Values) -> Iterator[str]:
+    """Calls etcd as kvorumctl will call the member."""
+    variables = {f"KVORUMCTL_{name.upper()}": value for name, value in {**client, "endpoints": url}.items()}
+    session = Session(parse_command_line(ROOT, ["cluster", "status"]), environ={**os.environ, **variables})
+    try:
+        with create_client(Client, {**session.client_kwargs, "user": None, "password": None}) as connection:
+            status = connection.call(api.STATUS, StatusRequest())
+    except EtcdError as error:
+        if error.code not in _NEEDS_LOGIN:
+            yield f"kvorumctl cannot call {url} ({error.message}): check --cacert, --cert and --key"
+        return
+    if status.version.startswith(("3.0.", "3.1.", "3.2.", "3.3.")):
+        yield f"etcd has version {status.version}: upgrade it to 3.4 or later"
+    if any("CORRUPT" in error for error in status.errors):
+        yield "etcd has a CORRUPT alarm, so the most recent member may have wrong data: repair etcd first"
+
+
+def _v2_obstacles(urls: str, client: Values) -> Iterator[str]:
+    advice = "copy them as the manual's page on the v2 API says, or drop them, and add --leave-behind"
+    files = {"ca": client.get("cacert"), "certificate": client.get("cert"), "key": client.get("key")}
+    context = wire_tls.client_context(ca=files["ca"], certificate=files["certificate"], key=files["key"])
+    context.set_alpn_protocols(["http/1.1"])
+    try:
+        root = orjson.loads(_get(parse_url(urls.partition(",")[0]), context, "/v2/keys")[1])["node"]
+    except (*_HTTP_ERRORS, KeyError) as error:
+        yield f"etcd may have v2 keys, which are not converted ({error}): {advice}"
+    else:
+        if root.get("nodes"):
+            yield f"etcd has v2 keys, which are not converted: {advice}"
+
+
+def query_others(config: Config, cluster_id: int, *, withdraws: bool) -> dict[str, EtcdPeer]:
+    """Returns the state of the other members by their URLs. `withdraws` first voids the waiting ones' agreements."""
+    assert config.join is not None
+    urls = [url for url in config.join.peer_urls if parse_url(url) not in config.initial_advertise_peer_urls]
+    calls = [Call(url, JOIN_WITHDRAW if withdraws else JOIN_STATUS, JoinStatusRequest()) for url in urls]
+    responses = asyncio.run(send_all(calls, config.peer_tls, tls.client_context(config.peer_tls)))
+    return {url: _state(config, cluster_id, url, response) for url, response in zip(urls, responses, strict=True)}
+
+
+def _state(config: Config, cluster_id: int, url: str, response: JoinStatus | str) -> EtcdPeer:
+    if isinstance(response, JoinStatus):
+        if response.cluster_id:
+            return EtcdPeer.COMMITTED
+        return EtcdPeer.WAITING if response.replaces_etcd else EtcdPeer.UNKNOWN
+    try:
+        is_etcd = _member_list(parse_url(url), _peer_context(config))[0] == cluster_id
+    except _HTTP_ERRORS:
+        return EtcdPeer.UNKNOWN
+    return EtcdPeer.ETCD if is_etcd else EtcdPeer.UNKNOWN

@@ -1,0 +1,97 @@
+"""Gives a member the files of the operator's own PKI, and follows their renewals.
+
+The originals are usually private to root or etcd, and a renewal may replace them with files of any owner. So the units
+read copies, which `kvorum renew` refreshes whenever an original changes.
+"""
+
+import json
+from typing import Final
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+
+from kvorum.base.cli.commands import CommandFailed
+from kvorum.base.wire.tls.pem import load_leaf, normalize
+from kvorum.install import env_file
+from kvorum.install.changes import Changes
+from kvorum.install.interfaces import Values
+from kvorum.install.layout import ETC, MEMBER, ROOT_CREDENTIALS, SNAPSHOT
+from kvorum.install.steps import MakeDirectory
+from kvorum.node.config import Config
+
+DIRECTORY: Final = f"{ETC}/copies"
+SOURCES: Final = f"{DIRECTORY}/sources.json"
+"""The original of each copy, by the flag after which the copy is named."""
+ROOT_ENV: Final = f"{ROOT_CREDENTIALS}/env"
+CLIENT_FLAGS: Final = ("cacert", "cert", "key")
+
+
+def read_sources(changes: Changes) -> dict[str, str]:
+    try:
+        return dict(json.loads(changes.read(SOURCES) or b"{}"))
+    except (ValueError, TypeError):
+        raise CommandFailed(f"{SOURCES} is damaged: delete it, and name the files again") from None
+
+
+def client_files(client: Values, values: Values) -> dict[str, str]:
+    """Adds the default of --cacert: usually one CA has signed the certificates of both servers and clients."""
+    default = {"cacert": values["trusted-ca-file"]} if values.get("trusted-ca-file") else {}
+    return {**default, **client}
+
+
+def follow(changes: Changes, given: Values, client: Values, user: str) -> dict[str, str]:
+    """Copies the given files, and returns the member's settings for them."""
+    sources = read_sources(changes)
+    files = {name: given[name] for name in MEMBER.inputs if given.get(name)}
+    named = {**files, **(client if "cacert" in sources else client_files(client, given))}
+    named = {name: path for name, path in named.items() if path != f"{DIRECTORY}/{name}"}
+    for name, path in named.items():
+        content = changes.read(path)
+        if content is None:
+            raise CommandFailed(f"--{name}: {path} does not exist")
+        changes.write(f"{DIRECTORY}/{name}", content, user)
+    _check_pairs(changes, {name: f"{DIRECTORY}/{name}" for name in sources | named if name in CLIENT_FLAGS})
+    changes.write(SOURCES, json.dumps(sources | named, indent=2, sort_keys=True) + "\n")
+    return {name: f"{DIRECTORY}/{name}" for name in files}
+
+
+def write_environments(changes: Changes, config: Config) -> None:
+    """Lets kvorumctl and the snapshot timer call this member with the operator's certificate."""
+    if changes.read(SOURCES) is None or (config.join and config.join.secret_file):
+        return
+    flags = {name: f"{DIRECTORY}/{name}" for name in read_sources(changes) if name in CLIENT_FLAGS}
+    flags["endpoints"] = ",".join(map(str, config.advertise_client_urls))
+    lines = [env_file.edit("", {f"ETCDCTL_{name.upper()}": value}) for name, value in sorted(flags.items())]
+    if changes.machine.info(ROOT_CREDENTIALS) is None:
+        changes.add(MakeDirectory(ROOT_CREDENTIALS, "root"))
+    changes.generate(ROOT_ENV, "".join(f"export {line}" for line in lines), "root")
+    changes.generate(SNAPSHOT.settings_file, "".join(lines), "root")
+
+
+def refresh(changes: Changes, user: str) -> None:
+    """Copies the originals again. Raises CommandFailed if a renewal is still incomplete."""
+    current = {}
+    for name, path in read_sources(changes).items():
+        if changes.read(path):
+            current[name] = path
+        else:
+            current[name] = f"{DIRECTORY}/{name}"
+            changes.notes.append(f"Warning: {path} is missing or empty, so {current[name]} stays as it is.")
+    _check_pairs(changes, current)
+    for name, path in current.items():
+        if content := changes.read(path):
+            changes.write(f"{DIRECTORY}/{name}", content, user)
+
+
+def _check_pairs(changes: Changes, paths: Values) -> None:
+    for name, path in paths.items():
+        key_path = paths.get(name.replace("cert", "key"))
+        if "cert" not in name or key_path is None:
+            continue
+        try:
+            key = load_pem_private_key(normalize(changes.read(key_path) or b""), None)
+            is_pair = load_leaf(changes.read(path) or b"").public_key() == key.public_key()
+        except (ValueError, TypeError, UnsupportedAlgorithm):
+            is_pair = False
+        if not is_pair:
+            raise CommandFailed(f"{path} and {key_path} are not a certificate and its key")

@@ -1,0 +1,192 @@
+"""The plans of `install member --from-etcd` and its abort, also if they are killed after any step."""
+
+import pytest
+
+from kvorum.base.cli.commands import CommandFailed
+from kvorum.base.net import cluster_secret
+from kvorum.install import own_files, renewal, steps, takeover
+from kvorum.install.configure import Request
+from kvorum.install.interfaces import Etcd, EtcdOptions, EtcdPeer, EtcdSurvey
+from kvorum.install.layout import MEMBER, is_within
+from tests.kvorum.install.machine import NOW_S, OLD, SECRET, FakeMachine, installed, visible
+
+SETTINGS = {
+    "name": "etcd0",
+    "join": "http://10.0.0.10:2380,http://10.0.0.11:2380,http://10.0.0.12:2380",
+    "initial-advertise-peer-urls": "http://10.0.0.10:2380",
+    "advertise-client-urls": "https://10.0.0.10:2379",
+    "listen-client-urls": "https://10.0.0.10:2379",
+    "cert-file": "/etc/etcd/server.pem",
+    "key-file": "/etc/etcd/server.key",
+    "trusted-ca-file": "/etc/etcd/ca.pem",
+}
+ETCD = Etcd("etcd.service", "/var/lib/etcd", "/var/lib/etcd/member/wal", 7, 1, [1, 2, 3], SETTINGS)
+CLIENT = {"cert": "/etc/etcd/admin.pem", "key": "/etc/etcd/admin.key"}
+COPY = "/var/lib/kvorum/etcd"
+ETCD_PEER, WAITING, COMMITTED, UNKNOWN = EtcdPeer
+
+
+class EtcdMachine(FakeMachine):
+    obstacles = ()
+    others = (WAITING, WAITING)
+
+    def __init__(self):
+        super().__init__()
+        self.running[ETCD.unit] = ()
+        self.put("/etc/etcd/ca.pem", "ca", "root")
+        self.issue("server")
+        self.issue("admin")
+
+    def issue(self, name):
+        pair = cluster_secret.issue(SECRET.client_cas, name, (), NOW_S, 60)
+        self.put(f"/etc/etcd/{name}.pem", pair.certificate_pem, "root")
+        self.put(f"/etc/etcd/{name}.key", pair.key_pem, "root")
+
+    def survey_etcd(self, options, given, client):
+        assert ETCD.unit in self.running
+        return EtcdSurvey(ETCD, self.obstacles)
+
+    def query_others(self, config, cluster_id, withdraws):
+        return dict(zip("bc", self.others, strict=True))
+
+    def apply(self, step):
+        match step:
+            case steps.StopEtcd():
+                assert ETCD.fence in self.loaded
+                self.stop(ETCD.unit)
+            case steps.CopyEtcd():
+                assert ETCD.unit not in self.running
+                self.put(f"{COPY}/summary", "", "kvorum")
+            case steps.Withdraw():
+                assert MEMBER.unit not in self.running
+                takeover.check_abort(self, ETCD, withdraws=True)
+            case steps.DeleteTree(path):
+                self.files = {name: file for name, file in self.files.items() if not is_within(name, path)}
+            case steps.Remove(path) if path not in self.links:
+                self.files.pop(path, None)
+            case steps.Systemctl("start --no-block etcd.service"):
+                assert ETCD.fence not in self.loaded
+                self.running[ETCD.unit] = ()
+            case _:
+                super().apply(step)
+        assert not self.etcd_can_start() or MEMBER.unit not in self.enabled | self.running.keys()
+        assert MEMBER.settings_file not in self.files or COPY in self.files or not self.etcd_can_start()
+
+    def etcd_can_start(self):
+        return ETCD.fence not in self.files or ETCD.unit in self.running
+
+    def commit(self):
+        self.init_cluster()
+        self.apply(steps.DeleteTree(COPY))
+
+
+def take_over(changes, given=None):
+    takeover.install(changes, Request(MEMBER, OLD, given or {}, enables=True, client=CLIENT), EtcdOptions())
+
+
+def waiting():
+    machine = EtcdMachine()
+    machine.run(take_over)
+    return machine
+
+
+def test_member_keeps_etcds_settings_and_gets_no_authentication_or_retention():
+    machine = waiting()
+    settings = machine.settings(MEMBER)
+    assert {name: settings[name] for name in SETTINGS} == SETTINGS | {
+        name: f"{own_files.DIRECTORY}/{name}" for name in MEMBER.inputs if name in SETTINGS
+    }
+    assert not settings.keys() & {"enable-auth", "initial-retention"}
+    assert f"export ETCDCTL_CACERT={own_files.DIRECTORY}/cacert" in machine.text(own_files.ROOT_ENV)
+    assert not visible(machine.plan(take_over))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("first", [take_over, takeover.abort])
+@pytest.mark.parametrize("second", [take_over, takeover.abort])
+def test_either_command_completes_after_a_kill_of_either(first, second):
+    machine = EtcdMachine() if first is take_over else waiting()
+    for step in machine.plan(first).steps:
+        machine.apply(step)
+        after = machine.copy()
+        if after.etcd_can_start():  # as after a reboot
+            after.running[ETCD.unit] = ()
+        after.run(second)
+        expected = {MEMBER.unit} if second is take_over else {ETCD.unit}
+        assert after.running.keys() == expected, step
+        assert (f"{COPY}/summary" in after.files) == (second is take_over), step
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+def test_after_the_commit_etcd_is_neither_copied_nor_started_again(is_wiped):
+    machine = waiting()
+    machine.commit()
+    if is_wiped:
+        machine.apply(steps.DeleteTree("/var/lib/kvorum"))
+    assert not any(isinstance(step, steps.CopyEtcd) for step in machine.plan(take_over).steps)
+    with pytest.raises(CommandFailed, match="must not start again"):
+        machine.plan(takeover.abort)
+
+
+def test_abort_asks_the_others_only_after_an_agreement_and_again_once_the_member_has_stopped():
+    machine = waiting()
+    machine.others = (UNKNOWN, UNKNOWN)
+    planned = machine.plan(takeover.abort)
+    machine.put(f"{COPY}/agreed", "", "kvorum")
+    with pytest.raises(CommandFailed, match="may have served"):
+        machine.plan(takeover.abort)
+    with pytest.raises(CommandFailed, match="may have served"):
+        list(map(machine.apply, planned.steps))
+    assert not machine.etcd_can_start()
+
+
+@pytest.mark.parametrize(
+    ("others", "error"),
+    [
+        ([], ""),
+        ([WAITING, ETCD_PEER], ""),
+        ([ETCD_PEER, UNKNOWN], ""),
+        ([WAITING, UNKNOWN, UNKNOWN], ""),
+        ([WAITING, WAITING, UNKNOWN, UNKNOWN], ""),
+        ([UNKNOWN, UNKNOWN], "may have served"),
+        ([WAITING, UNKNOWN, UNKNOWN, UNKNOWN], "may have served"),
+        ([WAITING, COMMITTED], "has created"),
+    ],
+)
+def test_abort_needs_proof_that_kvorum_has_no_quorum(others, error):
+    states = {str(index): state for index, state in enumerate(others)}
+    if error:
+        with pytest.raises(CommandFailed, match=error):
+            takeover.check_others(states)
+    else:
+        takeover.check_others(states)
+
+
+def test_rejections_precede_any_step():
+    machine = EtcdMachine()
+    for name in ("join", "cluster-secret", "enable-auth"):
+        with pytest.raises(CommandFailed, match=f"combined with --{name}"):
+            machine.plan(take_over, {name: "x"})
+    machine.obstacles = ("one", "two")
+    with pytest.raises(CommandFailed, match="- one\n- two"):
+        machine.plan(take_over)
+    with pytest.raises(CommandFailed, match="has a kvorum member already"):
+        installed(MEMBER).plan(take_over)
+    with pytest.raises(CommandFailed, match="would start without it"):
+        waiting().install(MEMBER, {"data-dir": "/srv/other"})
+
+
+def test_renewal_copies_only_complete_pairs_and_outlives_the_originals():
+    machine, copy = waiting(), f"{own_files.DIRECTORY}/key-file"
+    assert "PathChanged=/etc/etcd/server.key\n" in machine.text("/etc/systemd/system/kvorum-renew.path")
+    old_key = machine.text(copy)
+    machine.issue("server")
+    new_key = machine.text("/etc/etcd/server.key")
+    machine.put("/etc/etcd/server.key", old_key, "root")
+    with pytest.raises(CommandFailed, match="not a certificate and its key"):
+        machine.run(renewal.renew)
+    machine.put("/etc/etcd/server.key", new_key, "root")
+    machine.run(renewal.renew)
+    machine.apply(steps.DeleteTree("/etc/etcd"))
+    assert "is missing" in machine.run(renewal.renew).notes[0]
+    assert (machine.text(copy), machine.files[copy].owner) == (new_key, "kvorum")

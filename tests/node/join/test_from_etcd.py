@@ -1,0 +1,85 @@
+"""`kvorumctl cluster init --from-etcd`: the choice of the copy, and real members with the data of a real etcd."""
+
+import json
+import os
+
+import pytest
+
+from kvorum.install.etcd_data import copy_data
+from kvorum.install.etcd_unit import read_process
+from kvorum.install.interfaces import Etcd
+from kvorum.node.datadir import ETCD_COPY
+from kvorum.node.join import from_etcd
+from kvorum.node.join.etcd_copy import SUMMARY
+from kvorum.pb.join_pb2 import EtcdCopy, JoinStatus, RestorePlan
+from tests import commands
+from tests.node.join.machines import machines
+from tests.servers import start_etcd
+from tests.waiting import DEADLINE_S
+
+
+def status(number, term=2, index=10, cluster_id=7, member_ids=(1, 2, 3)):
+    copy = EtcdCopy(cluster_id=cluster_id, member_id=number, member_ids=member_ids, last_term=term, last_index=index)
+    return JoinStatus(name=f"m{number}", replaces_etcd=True, etcd=copy)
+
+
+@pytest.mark.parametrize(
+    ("third", "expected"),
+    [
+        ([status(3)], ""),
+        ([], "had the members 1, 2, 3, but --join leads to 1, 2"),
+        ([status(2)], "leads to 1, 2, 2"),
+        ([status(3, member_ids=(1, 2, 3, 4))], "m3 had the members 1, 2, 3, 4"),
+        ([status(3, cluster_id=8)], "different etcd clusters"),
+        ([JoinStatus(name="m3")], "m3 has no copy"),
+        ([JoinStatus(name="m3", replaces_etcd=True)], "m3 has no copy"),
+    ],
+)
+def test_every_member_of_etcd_needs_a_copy(third, expected):
+    obstacle = from_etcd.obstacle([status(1), status(2), *third])
+    assert expected in obstacle and bool(obstacle) == bool(expected)
+
+
+def test_higher_term_beats_a_longer_log_and_no_member_agrees_to_an_older_copy():
+    statuses = [status(1, term=3, index=11), status(2, term=3, index=10), status(3, term=2, index=99)]
+    assert from_etcd.most_recent(statuses).name == "m1"
+    plans = [from_etcd.plan_for(each.etcd, RestorePlan()) for each in statuses]
+    assert [from_etcd.covers(plan, statuses[1].etcd) for plan in (*plans, RestorePlan())] == [True, True, False, False]
+    assert not from_etcd.covers(plans[0], None)
+    assert not from_etcd.covers(plans[0], status(2, cluster_id=8).etcd)
+
+
+@pytest.mark.live
+@pytest.mark.full
+@pytest.mark.always
+def test_members_get_the_writes_of_the_most_recent_etcd_after_its_crash(tmp_path):
+    fence = tmp_path / "fence"
+    init = f"cluster init --wait={DEADLINE_S:.0f}s -w json"
+    with machines(tmp_path, 3, secure=False) as cluster:
+        # With this interval, the last writes are only in the WAL.
+        with start_etcd({"backend-batch-interval": "1h"}) as etcd, etcd.client() as db:
+            process = read_process(etcd.pid)
+            for number, member in enumerate(reversed(cluster.members), 1):
+                revision = db.put(f"k{number}", bytes([number]) * 1_000_000).revision
+                etcd.kill()
+                (member.data_dir / ETCD_COPY).mkdir(parents=True)
+                source = Etcd("etcd", process.data_dir, process.wal_dir, 7, 4 - number, [1, 2, 3])
+                copy = copy_data(source, str(member.data_dir), (os.getuid(), os.getgid()))
+                copy.fence = str(fence)
+                (member.data_dir / SUMMARY).write_bytes(copy.SerializeToString())
+                member.launch()
+                etcd.launch()
+                etcd.wait_ready(DEADLINE_S)
+        for member in cluster.members:
+            member.wait_until_waiting("cluster init --from-etcd")
+        last = cluster.members[2]
+        assert "has no copy of a stopped etcd" in commands.run(cluster.command(f"{init} --from-etcd", last), 1).stderr
+        fence.touch()
+        assert "has replaced etcd" in commands.run(cluster.command(init, last), 1).stderr
+        result = json.loads(cluster.ctl(f"{init} --from-etcd", last))
+        assert (result["created"], result["revision"]) == (True, revision)
+        assert cluster.client.get("k3").value == b"\3" * 1_000_000
+        assert cluster.client.get("k1", revision=2).mod_revision == 2
+        cluster.assert_hashes_equal()
+        assert not json.loads(cluster.ctl(f"{init} --from-etcd", last))["created"]
+        assert not any((member.data_dir / ETCD_COPY).exists() for member in cluster.members)

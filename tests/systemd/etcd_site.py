@@ -1,0 +1,151 @@
+"""A real etcd cluster under mTLS, with one usual layout on each machine, and Go clients that write and watch."""
+
+import json
+import os
+import sys
+from itertools import pairwise
+from pathlib import Path
+
+from tests.systemd.machines import HOME, at_once, eventually
+
+ETCD = Path(os.environ.get("ETCD") or Path(sys.executable).with_name("etcd"))
+SSL = "/etc/ssl/etcd/ssl"
+ETCD_FILES = "/etc/etcd* /etc/ssl/etcd /var/lib/etcd* /usr/local/bin/etcd* /etc/systemd/system/{etcd,consumer}*"
+APP = "--cacert=ca.pem --cert=app.pem --key=app-key.pem"
+
+ISSUE = """issue() {
+    openssl req -newkey rsa:2048 -nodes -keyout $1-key.pem -subj /CN=$1 2> /dev/null |
+        openssl x509 -req -CA ca.pem -CAkey ca-key.pem -days 9 -out $1.pem 2> /dev/null -extfile <(printf '%s\\n' \
+        keyUsage=${3:-digitalSignature,}keyEncipherment extendedKeyUsage=serverAuth,clientAuth subjectAltName=$2)
+}"""
+
+FILL = b"""
+import os, sys, kvorum
+from kvorum.client import api
+from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+with kvorum.Client(sys.argv[1], tls=kvorum.TLS("ca.pem", "app.pem", "app-key.pem"), timeout=60) as db:
+    for batch in range(int(sys.argv[2])):
+        puts = [PutRequest(key=b"bulk/%d/%d" % (batch, each), value=os.urandom(1000)) for each in range(100)]
+        db.call(api.TXN, TxnRequest(success=[RequestOp(request_put=put) for put in puts]))
+"""
+
+
+def _kubespray(flags):
+    lines = "".join(f"ETCD_{name.upper().replace('-', '_')}={value}\n" for name, value in flags.items())
+    service = "User=root\nEnvironmentFile=/etc/etcd.env\nExecStart=/usr/local/bin/etcd"
+    return service, "/etc/etcd.env", f"{lines}ETCD_PROXY=off\nETCDCTL_KEY={SSL}/admin-key.pem\n"
+
+
+def _wrapper(flags):
+    """RHEL's package has this wrapper, and Debian's has such a variable."""
+    words = " ".join(f"--{name} {value}" if value != "true" else f"--{name}" for name, value in flags.items())
+    start = 'ExecStart=/bin/bash -c "GOMAXPROCS=$(nproc) /usr/local/bin/etcd $DAEMON_ARGS"'
+    return f"User=etcd\nEnvironmentFile=-/etc/etcd.conf\n{start}", "/etc/etcd.conf", f'DAEMON_ARGS="{words}"\n'
+
+
+def _config_file(flags):
+    tls = ("cert-file", "key-file", "trusted-ca-file", "client-cert-auth")
+    settings = {name: value for name, value in flags.items() if name.removeprefix("peer-") not in tls}
+    for section, prefix in (("client", ""), ("peer", "peer-")):
+        settings[f"{section}-transport-security"] = {name: flags[prefix + name] for name in tls}
+    text = json.dumps(settings).replace('"true"', "true").replace('"3221225472"', "3221225472")
+    return "User=etcd\nExecStart=/usr/local/bin/etcd --config-file /etc/etcd.yaml", "/etc/etcd.yaml", text
+
+
+class EtcdSite:
+    def __init__(self, members, client):
+        self.members, self.client = members, client
+        self.hosts = ",".join(f"IP:{host}" for host in (*members, "127.0.0.1"))
+
+    def urls(self, port):
+        return ",".join(f"https://{member}:{port}" for member in self.members)
+
+    def deploy(self):
+        for machine in (*self.members, self.client):
+            found = machine.run(f"ls -d {ETCD_FILES} 2> /dev/null || true; getent passwd etcd || true")
+            assert not found, f"{machine} already has etcd, which this test would delete:\n{found}"
+        self.client.run(f"""{ISSUE}
+            openssl req -x509 -newkey rsa:2048 -nodes -keyout ca-key.pem -out ca.pem -subj /CN=etcd-ca 2> /dev/null
+            for name in member admin root app; do issue $name {self.hosts}; done""")
+        self.client.run("cat > etcdctl; chmod +x etcdctl", ETCD.with_name("etcdctl").read_bytes())
+        at_once(self._deploy_member, range(3))
+        eventually(lambda: self.etcdctl("endpoint health"))
+
+    def _deploy_member(self, index):
+        member = self.members[index]
+        files = {"cert-file": "member.pem", "key-file": "member-key.pem", "trusted-ca-file": "ca.pem"}
+        tls = {name: f"{SSL}/{file}" for name, file in files.items()} | {"client-cert-auth": "true"}
+        flags = {
+            "name": f"etcd{index}",
+            "data-dir": "/var/lib/etcd",
+            "listen-client-urls": f"https://{member}:2379,https://127.0.0.1:2379",
+            "advertise-client-urls": f"https://{member}:2379",
+            "listen-peer-urls": f"https://{member}:2380",
+            "initial-advertise-peer-urls": f"https://{member}:2380",
+            "listen-metrics-urls": f"http://{member}:2381",
+            "initial-cluster": ",".join(f"etcd{at}=https://{each}:2380" for at, each in enumerate(self.members)),
+            "quota-backend-bytes": "3221225472",
+            **tls,
+            **{f"peer-{name}": value for name, value in tls.items()},
+        }
+        service, path, settings = (_kubespray, _wrapper, _config_file)[index](flags)
+        unit = f"[Service]\nType=notify\nNotifyAccess=all\nRestart=always\n{service}\n"
+        consumer = "[Unit]\nRequires=etcd.service\n[Service]\nExecStart=sleep infinity\n"
+        for name, text in (("etcd", unit), ("consumer", consumer)):
+            install = "[Install]\nWantedBy=multi-user.target\n"
+            member.run(f"cat > /etc/systemd/system/{name}.service", (text + install).encode())
+        member.run(f"cat > {path}", settings.encode())
+        member.run("cat > /usr/local/bin/etcd; chmod +x /usr/local/bin/etcd", ETCD.read_bytes())
+        self.client.copy("ca.pem {member,admin,root}*.pem", member)
+        member.run(f"""useradd --system etcd; install -d -o etcd -m 700 /var/lib/etcd {SSL}
+            install -o etcd -m 600 *.pem {SSL}; systemctl enable --now --no-block etcd consumer 2> /dev/null""")
+
+    def remove(self):
+        self.client.run("systemctl stop writer watcher")
+        for member in self.members:
+            member.run(f"systemctl disable --now consumer etcd 2>&1; rm -rf {ETCD_FILES}; userdel etcd")
+
+    def etcdctl(self, arguments, endpoints=""):
+        return self.client.run(f"./etcdctl {APP} --endpoints={endpoints or self.urls(2379)} {arguments}")
+
+    def fill(self, python, megabytes):
+        self.client.run(f"{python} - https://{self.members[0]}:2379 {megabytes * 10}", FILL)
+
+    def start_clients(self, endpoints):
+        """The watcher resumes after its last event, because etcdctl exits if its member has no leader."""
+        ctl = f"./etcdctl {APP} --endpoints={endpoints} --command-timeout=1s --dial-timeout=1s"
+        scripts = {
+            "writer": f"""for ((n = 0; ; n++)); do
+                {ctl} put app/$n x > /dev/null && echo $n $EPOCHREALTIME >> written; sleep 0.1; done""",
+            "watcher": f"""touch events; while sleep 0.2; do
+                last=$(grep -o '"mod_revision":[0-9]*' events | tail -1 | cut -d: -f2)
+                {ctl} watch --prefix app/ --rev=$((last + 1)) -w json >> events; done""",
+        }
+        for name, script in scripts.items():
+            start = f"systemd-run --quiet --unit={name} --working-directory={HOME} bash {name}.sh"
+            self.client.run(f"cat > {name}.sh; {start}", script.encode())
+        self.check_clients(endpoints)
+
+    def check_clients(self, endpoints=""):
+        """Asserts that writes succeed, and that each was stored and watched once. Returns the longest pause."""
+        count = int(self.client.run("touch written; wc -l < written"))
+
+        def writes():
+            lines = [line.split() for line in self.client.run("cat written").splitlines()]
+            assert len(lines) > count + 2, "no write succeeds"
+            return lines
+
+        written = eventually(writes)
+        stored = json.loads(self.etcdctl("get --prefix app/ -w json", endpoints))["kvs"]
+        names = self.etcdctl("get --prefix app/ --keys-only", endpoints).split()
+        assert {f"app/{number}" for number, _ in written} <= set(names)
+        expected = sorted((kv["mod_revision"], kv["key"]) for kv in stored)
+
+        def check_events():
+            responses = map(json.loads, self.client.output("cat events").split(b"\n")[:-1])
+            events = [event["kv"] for response in responses for event in response["Events"] or ()]
+            assert [(kv["mod_revision"], kv["key"]) for kv in events][: len(expected)] == expected
+
+        eventually(check_events)
+        self.client.run(": > written")
+        return max(float(after[1]) - float(before[1]) for before, after in pairwise(written))

@@ -1,0 +1,172 @@
+"""docs/operations/migration.md on etcd's own machines, under real systemd. See test_installer.py.
+
+ETCD names etcd's binary, beside which is etcdctl. The default is that of the test environment.
+"""
+
+import os
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.systemd.deployment import Deployment, version_of
+from tests.systemd.etcd_site import APP, ISSUE, SSL, EtcdSite
+from tests.systemd.machines import at_once, bare_machines, eventually
+
+pytestmark = [pytest.mark.live, pytest.mark.slow]
+
+ARCHIVE = Path(os.environ["KVORUM_TEST_ARCHIVE"])
+RELEASE = f"kvorum-{version_of(ARCHIVE)}"
+INSTALL = f"{RELEASE}/bin/kvorum install"
+FROM_ETCD = f"{INSTALL} member --from-etcd --cert={SSL}/admin.pem --key={SSL}/admin-key.pem"
+ABORT = f"{INSTALL} member --from-etcd --abort"
+CTL = ". /etc/kvorum/root/env; kvorumctl"
+DIGEST = "find /var/lib/etcd -type f -printf '%p %u %m %s %T@\\n' | sort"
+
+
+@pytest.fixture(scope="class")
+def site(request):
+    with bare_machines(lambda: request.session.testsfailed) as machines:
+        deployment = Deployment(machines)
+        deployment.machines = machines[:4]
+        deployment.unpack(ARCHIVE, version_of(ARCHIVE))
+        site = EtcdSite(machines[:3], machines[3])
+        site.deploy()
+        yield site
+        if not request.session.testsfailed:
+            site.remove()
+
+
+def succeeds(machine, command):
+    output = machine.run(f"exec 2>&1; {command}")
+    print(f"{machine}# {command}\n{output}")
+    return output
+
+
+def fails(machine, command):
+    return succeeds(machine, f"if ({command}); then exit 1; fi")
+
+
+def assert_fenced(member):
+    member.run("systemctl restart etcd; systemctl restart consumer")
+    assert [member.show(unit, "ActiveState") for unit in ("etcd", "consumer")] == ["inactive", "active"]
+
+
+class TestReplacement:
+    def test_dry_run_reports_obstacles_and_changes_nothing(self, site):
+        site.fill(f"{RELEASE}/python/bin/python3 -I", 100)
+        site.start_clients(site.urls(2379))
+        first = site.members[0]
+        site.client.run(f"{ISSUE}; issue weak {site.hosts} dataEncipherment,")
+        site.client.copy("weak*.pem", first)
+        learner = site.etcdctl(f"member add extra --learner --peer-urls=https://{site.client}:2380").split()[1]
+        output = fails(first, f"{INSTALL} member --from-etcd --cert=weak.pem --key=weak-key.pem --dry-run")
+        assert "digitalSignature" in output and "has never started" in output
+        site.etcdctl(f"member remove {learner}")
+        assert "may run in a container" in fails(first, f"{FROM_ETCD} --etcd-unit=consumer --dry-run")
+        for member in site.members:
+            assert "stop etcd.service" in succeeds(member, f"{FROM_ETCD} --dry-run")
+            member.run("test ! -e /etc/kvorum; systemctl is-active etcd")
+
+    def test_omitted_machine_and_plain_init_are_rejected_and_the_abort_restarts_etcd(self, site):
+        first, second, third = site.members
+        at_once(lambda member: succeeds(member, FROM_ETCD), (first, second))
+        assert "every listed member must respond" in fails(first, f"{CTL} cluster init --from-etcd --wait=1s")
+        succeeds(third, FROM_ETCD)
+        root = f"--cert={SSL}/root.pem --key={SSL}/root-key.pem"
+        assert "cluster init --from-etcd" in fails(first, f"{CTL} {root} cluster init")
+        third.power("POWER_OFF")
+        third.power("POWER_ON")
+        assert_fenced(third)
+        first.run(f"({CTL} cluster init --from-etcd) & until [ -e /var/lib/kvorum/etcd/agreed ]; do sleep 0.05; done; "
+                  "systemctl stop kvorum; wait $! || true".replace("--from-etcd", "--from-etcd --wait=3s"))  # fmt: skip
+        for member in site.members:
+            succeeds(member, ABORT)
+        site.check_clients()
+        for member in site.members:
+            eventually(lambda member=member: member.run("systemctl is-active etcd; test ! -e /etc/kvorum/member.yaml"))
+
+    def test_most_recent_member_is_converted_and_clients_change_nothing(self, site):
+        stale, *others = site.members
+        consumers = [member.show("consumer", "InvocationID") for member in site.members]
+        lease = site.etcdctl("lease grant 600").split()[1]
+        site.etcdctl(f"put leased x --lease={lease}")
+        succeeds(stale, FROM_ETCD)
+        site.check_clients()
+        at_once(lambda member: succeeds(member, FROM_ETCD), others)
+        digests = [member.run(DIGEST) for member in site.members]
+        assert "from etcd0" not in succeeds(stale, f"{CTL} cluster init --from-etcd")
+        print(f"Writes paused for {site.check_clients():.1f} s")
+        assert [member.run(DIGEST) for member in site.members] == digests
+        assert [member.show("consumer", "InvocationID") for member in site.members] == consumers
+        assert "leased" in site.etcdctl(f"lease timetolive --keys {lease}")
+        assert '"count":100000' in site.etcdctl("get --prefix bulk/ --limit=1 --keys-only -w json --command-timeout=1m")
+        for member in site.members:
+            metrics = member.run(f"curl --silent --fail http://{member}:2381/metrics")
+            quota = next(line for line in metrics.splitlines() if line.startswith("etcd_server_quota_backend_bytes"))
+            assert float(quota.split()[1]) == 3 << 30
+            assert not member.run("grep 'enable-auth\\|retention' /etc/kvorum/member.yaml || true")
+        assert "header" in site.client.run(f"curl -sf {APP.replace('=', ' ')} https://{stale}:2379/v3/kv/range -d '{{\"key\": \"eA==\"}}'")  # fmt: skip  # noqa: E501
+
+    def test_commands_are_repeatable_and_etcd_stays_fenced(self, site):
+        first, second, _ = site.members
+        succeeds(first, f"{CTL} cluster init --from-etcd; kvorumctl cluster status")
+        assert "Nothing had to change" in succeeds(first, FROM_ETCD)
+        assert "must not start again" in fails(first, ABORT)
+        assert_fenced(first)
+        second.run("systemctl stop kvorum; rm -r /var/lib/kvorum")
+        assert "must not start again" in fails(second, ABORT)
+        assert "copy etcd's data" not in succeeds(second, FROM_ETCD)
+        eventually(lambda: first.run(f"{CTL} cluster status"))
+        site.check_clients()
+
+    def test_restart_lock_snapshots_and_renewals_use_etcds_files(self, site):
+        first = site.members[0]
+        assert "restart lock" in succeeds(first, "kvorum install member --max-txn-ops=200")
+        assert first.run("systemctl start kvorum-snapshot; ls /var/lib/kvorum-snapshots")
+        serial = site.client.run(f"{ISSUE}; issue member {site.hosts}; openssl x509 -in member.pem -noout -serial")
+        site.client.copy("member*.pem", first)
+        first.run(f"for f in member*.pem; do install -m 600 $f {SSL}/new; mv {SSL}/new {SSL}/$f; done")
+        served = f"openssl s_client -connect {first}:2379 < /dev/null 2> /dev/null | openssl x509 -noout -serial"
+        eventually(lambda: site.client.run(f"{served} | grep -x {serial}"), 30)
+        site.check_clients()
+
+
+class TestLiveMigration:
+    def test_gateway_keeps_its_clients_through_the_cutover_and_the_return_to_etcds_port(self, site):
+        first, gateway = site.members[0], "https://127.0.0.1:23790"
+        old, new = (",".join(f"{member}:{port}" for member in site.members) for port in (2379, 2479))
+        files = {"cert-file": "member.pem", "key-file": "member-key.pem", "trusted-ca-file": "ca.pem"}
+        tls = " ".join(f"--{side}{name}={SSL}/{file}" for side in ("", "peer-") for name, file in files.items())
+        flags = f"--join={new} {tls} --client-cert-auth --peer-client-cert-auth"
+        for member in site.members:
+            root = f"--cert={SSL}/root.pem --key={SSL}/root-key.pem"
+            succeeds(member, f"{INSTALL} member --name=on-{member} --address={member}:2479 {flags} {root}")
+        succeeds(first, f"{CTL} --endpoints={first}:2379 snapshot save seed.db")
+        succeeds(first, f"{CTL} cluster init --from=seed.db --replica")
+        succeeds(site.client, f"{INSTALL} gateway --endpoints={old} --standby-endpoints={new} {APP}")
+        site.start_clients(gateway)
+
+        source = f"--source={old} --source-cacert=$ETCDCTL_CACERT --source-cert=$ETCDCTL_CERT --source-key=$ETCDCTL_KEY"
+        cutover = f"{CTL} replica cutover {source} --stop-source='touch frozen'"
+        succeeds(first, f"{cutover} --dry-run")
+        stop = """mkdir -p /etc/systemd/system/etcd.service.d
+            printf '[Unit]\\nConditionPathExists=!/\\n' > /etc/systemd/system/etcd.service.d/zz-kvorum.conf
+            systemctl daemon-reload
+            systemctl stop --no-block --job-mode=ignore-dependencies etcd
+            systemctl kill --signal=KILL etcd || true"""
+        with ThreadPoolExecutor(1) as pool:
+            running = pool.submit(succeeds, first, cutover)
+            first.run("timeout 60 sh -c 'until [ -e frozen ]; do sleep 0.1; done'")
+            at_once(lambda member: member.run(stop), site.members)
+            running.result()
+        print(f"Writes paused for {site.check_clients(gateway):.1f} s at the cutover")
+        assert_fenced(first)
+
+        succeeds(site.client, f"kvorum install gateway --endpoints={old},{new} --standby-endpoints=")
+        for member in site.members:
+            url = f"https://{member}:2379"
+            succeeds(member, f"kvorum install member --listen-client-urls={url} --advertise-client-urls={url}")
+        succeeds(site.client, f"kvorum install gateway --endpoints={old}")
+        print(f"Writes paused for {site.check_clients(gateway):.1f} s at the return to port 2379")
+        succeeds(first, f"{CTL} cluster status; systemctl start kvorum-snapshot")
