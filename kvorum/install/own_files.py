@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.wire.tls.pem import load_leaf, normalize
 from kvorum.install import env_file
-from kvorum.install.changes import Changes
+from kvorum.install.changes import Changes, digest
 from kvorum.install.interfaces import Values
 from kvorum.install.layout import ETC, MEMBER, ROOT_CREDENTIALS, SNAPSHOT
 from kvorum.install.steps import MakeDirectory
@@ -22,15 +22,49 @@ from kvorum.node.config import Config
 DIRECTORY: Final = f"{ETC}/copies"
 SOURCES: Final = f"{DIRECTORY}/sources.json"
 """The original of each copy, by the flag after which the copy is named."""
+DIGESTS: Final = f"{DIRECTORY}/digests.json"
+"""Of each original when it was copied. An unchanged original must not undo the operator's own renewal of a copy."""
 ROOT_ENV: Final = f"{ROOT_CREDENTIALS}/env"
 CLIENT_FLAGS: Final = ("cacert", "cert", "key")
 
 
 def read_sources(changes: Changes) -> dict[str, str]:
+    return _read_map(changes, SOURCES)
+
+
+def _read_map(changes: Changes, path: str) -> dict[str, str]:
     try:
-        return dict(json.loads(changes.read(SOURCES) or b"{}"))
+        return dict(json.loads(changes.read(path) or b"{}"))
     except (ValueError, TypeError):
-        raise CommandFailed(f"{SOURCES} is damaged: delete it, and name the files again") from None
+        raise CommandFailed(f"{path} is damaged: delete it, and name the files again") from None
+
+
+def _write_map(changes: Changes, path: str, entries: Values) -> None:
+    changes.write(path, json.dumps(entries, indent=2, sort_keys=True) + "\n")
+
+
+def _copy_changed(changes: Changes, originals: Values, user: str) -> None:
+    """Raises CommandFailed if a certificate and its key would not match, as in the middle of a renewal."""
+    digests = _read_map(changes, DIGESTS)
+    for name, path in originals.items():
+        content = changes.read(path)
+        assert content
+        if digests.get(name) != digest(content) or changes.read(f"{DIRECTORY}/{name}") is None:
+            changes.write(f"{DIRECTORY}/{name}", content, user)
+            digests[name] = digest(content)
+    for name in digests:
+        key_name = name.replace("cert", "key")
+        if key_name != name and key_name in digests and not _is_pair(changes, name, key_name):
+            raise CommandFailed(f"the files for --{name} and --{key_name} are not a certificate and its key")
+    _write_map(changes, DIGESTS, digests)
+
+
+def _is_pair(changes: Changes, name: str, key_name: str) -> bool:
+    try:
+        key = load_pem_private_key(normalize(changes.read(f"{DIRECTORY}/{key_name}") or b""), None)
+        return load_leaf(changes.read(f"{DIRECTORY}/{name}") or b"").public_key() == key.public_key()
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        return False
 
 
 def client_files(client: Values, values: Values) -> dict[str, str]:
@@ -46,12 +80,10 @@ def follow(changes: Changes, given: Values, client: Values, user: str) -> dict[s
     named = {**files, **(client if "cacert" in sources else client_files(client, given))}
     named = {name: path for name, path in named.items() if path != f"{DIRECTORY}/{name}"}
     for name, path in named.items():
-        content = changes.read(path)
-        if content is None:
-            raise CommandFailed(f"--{name}: {path} does not exist")
-        changes.write(f"{DIRECTORY}/{name}", content, user)
-    _check_pairs(changes, {name: f"{DIRECTORY}/{name}" for name in sources | named if name in CLIENT_FLAGS})
-    changes.write(SOURCES, json.dumps(sources | named, indent=2, sort_keys=True) + "\n")
+        if not changes.read(path):
+            raise CommandFailed(f"--{name}: {path} is missing or empty")
+    _copy_changed(changes, named, user)
+    _write_map(changes, SOURCES, sources | named)
     return {name: f"{DIRECTORY}/{name}" for name in files}
 
 
@@ -70,28 +102,10 @@ def write_environments(changes: Changes, config: Config) -> None:
 
 def refresh(changes: Changes, user: str) -> None:
     """Copies the originals again. Raises CommandFailed if a renewal is still incomplete."""
-    current = {}
+    originals = {}
     for name, path in read_sources(changes).items():
         if changes.read(path):
-            current[name] = path
+            originals[name] = path
         else:
-            current[name] = f"{DIRECTORY}/{name}"
-            changes.notes.append(f"Warning: {path} is missing or empty, so {current[name]} stays as it is.")
-    _check_pairs(changes, current)
-    for name, path in current.items():
-        if content := changes.read(path):
-            changes.write(f"{DIRECTORY}/{name}", content, user)
-
-
-def _check_pairs(changes: Changes, paths: Values) -> None:
-    for name, path in paths.items():
-        key_path = paths.get(name.replace("cert", "key"))
-        if "cert" not in name or key_path is None:
-            continue
-        try:
-            key = load_pem_private_key(normalize(changes.read(key_path) or b""), None)
-            is_pair = load_leaf(changes.read(path) or b"").public_key() == key.public_key()
-        except (ValueError, TypeError, UnsupportedAlgorithm):
-            is_pair = False
-        if not is_pair:
-            raise CommandFailed(f"{path} and {key_path} are not a certificate and its key")
+            changes.notes.append(f"Warning: {path} is missing or empty, so {DIRECTORY}/{name} stays as it is.")
+    _copy_changed(changes, originals, user)

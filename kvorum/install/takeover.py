@@ -126,6 +126,7 @@ def abort(changes: Changes) -> None:
     removal.remove_units(changes, MEMBER)
     renewal.remove_timer(changes)
     changes.remove(MEMBER.settings_file)
+    changes.remove(MEMBER.record_file)
     for path in (own_files.ROOT_ENV, SNAPSHOT.settings_file):
         if is_unedited(changes.text(path)):
             changes.remove(path)

@@ -246,11 +246,14 @@ class _WaitingServer:
     async def _send_etcd_copy(self, request: UploadRequest, _caller: str | None) -> JoinStatus:
         """Sends the next parts of this member's copy to all members."""
         deadline = time.monotonic() + SEND_S
+        first_offset = request.offset
         while time.monotonic() < deadline:
             try:
                 request.data = etcd_copy.read_part(self._config.data_dir, request.offset, PART_BYTES)
             except OSError as error:
                 raise waiting.rejection(f"cannot read the copy of etcd: {error}") from None
+            if not request.data and request.offset == first_offset:
+                raise waiting.rejection("the copy of etcd is truncated")
             if not request.data:
                 break
             await self._execute(restoring.upload(self._member, request))

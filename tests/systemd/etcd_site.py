@@ -1,21 +1,18 @@
 """A real etcd cluster under mTLS, with one usual layout on each machine, and Go clients that write and watch."""
 
 import json
-import os
-import sys
 from itertools import pairwise
-from pathlib import Path
 
+from loadtest.harness.launcher import etcd_tool
 from tests.systemd.machines import HOME, at_once, eventually
 
-ETCD = Path(os.environ.get("ETCD") or Path(sys.executable).with_name("etcd"))
 SSL = "/etc/ssl/etcd/ssl"
 ETCD_FILES = "/etc/etcd* /etc/ssl/etcd /var/lib/etcd* /usr/local/bin/etcd* /etc/systemd/system/{etcd,consumer}*"
 APP = "--cacert=ca.pem --cert=app.pem --key=app-key.pem"
 
 ISSUE = """issue() {
     openssl req -newkey rsa:2048 -nodes -keyout $1-key.pem -subj /CN=$1 2> /dev/null |
-        openssl x509 -req -CA ca.pem -CAkey ca-key.pem -days 9 -out $1.pem 2> /dev/null -extfile <(printf '%s\\n' \
+        openssl x509 -req -CA ca.pem -CAkey ca-key.pem -days 200 -out $1.pem 2> /dev/null -extfile <(printf '%s\\n' \
         keyUsage=${3:-digitalSignature,}keyEncipherment extendedKeyUsage=serverAuth,clientAuth subjectAltName=$2)
 }"""
 
@@ -65,11 +62,12 @@ class EtcdSite:
             found = machine.run(f"ls -d {ETCD_FILES} 2> /dev/null || true; getent passwd etcd || true")
             assert not found, f"{machine} already has etcd, which this test would delete:\n{found}"
         self.client.run(f"""{ISSUE}
-            openssl req -x509 -newkey rsa:2048 -nodes -keyout ca-key.pem -out ca.pem -subj /CN=etcd-ca 2> /dev/null
+            openssl req -x509 -newkey rsa:2048 -nodes -keyout ca-key.pem -out ca.pem -days 400 \
+                -subj /CN=etcd-ca 2> /dev/null
             for name in member admin root app; do issue $name {self.hosts}; done""")
-        self.client.run("cat > etcdctl; chmod +x etcdctl", ETCD.with_name("etcdctl").read_bytes())
+        self.client.run("cat > etcdctl; chmod +x etcdctl", etcd_tool("etcdctl").read_bytes())
         at_once(self._deploy_member, range(3))
-        eventually(lambda: self.etcdctl("endpoint health"))
+        eventually(lambda: self.etcdctl("endpoint health"), 30)
 
     def _deploy_member(self, index):
         member = self.members[index]
@@ -95,7 +93,7 @@ class EtcdSite:
             install = "[Install]\nWantedBy=multi-user.target\n"
             member.run(f"cat > /etc/systemd/system/{name}.service", (text + install).encode())
         member.run(f"cat > {path}", settings.encode())
-        member.run("cat > /usr/local/bin/etcd; chmod +x /usr/local/bin/etcd", ETCD.read_bytes())
+        member.run("cat > /usr/local/bin/etcd; chmod +x /usr/local/bin/etcd", etcd_tool("etcd").read_bytes())
         self.client.copy("ca.pem {member,admin,root}*.pem", member)
         member.run(f"""useradd --system etcd; install -d -o etcd -m 700 /var/lib/etcd {SSL}
             install -o etcd -m 600 *.pem {SSL}; systemctl enable --now --no-block etcd consumer 2> /dev/null""")
@@ -122,7 +120,7 @@ class EtcdSite:
                 {ctl} watch --prefix app/ --rev=$((last + 1)) -w json >> events; done""",
         }
         for name, script in scripts.items():
-            start = f"systemd-run --quiet --unit={name} --working-directory={HOME} bash {name}.sh"
+            start = f"systemd-run --quiet --collect --unit={name} --working-directory={HOME} bash {name}.sh"
             self.client.run(f"cat > {name}.sh; {start}", script.encode())
         self.check_clients(endpoints)
 

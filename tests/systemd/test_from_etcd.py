@@ -1,9 +1,10 @@
 """docs/operations/migration.md on etcd's own machines, under real systemd. See test_installer.py.
 
-ETCD names etcd's binary, beside which is etcdctl. The default is that of the test environment.
+KVORUM_REFERENCE may name a directory with another etcd and etcdctl than those of the test environment.
 """
 
 import os
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -38,8 +39,9 @@ def site(request):
 
 
 def succeeds(machine, command):
+    started_at = time.monotonic()
     output = machine.run(f"exec 2>&1; {command}")
-    print(f"{machine}# {command}\n{output}")
+    print(f"{machine}# {command}  ({time.monotonic() - started_at:.0f} s)\n{output}")
     return output
 
 
@@ -49,7 +51,7 @@ def fails(machine, command):
 
 def assert_fenced(member):
     member.run("systemctl restart etcd; systemctl restart consumer")
-    assert [member.show(unit, "ActiveState") for unit in ("etcd", "consumer")] == ["inactive", "active"]
+    assert (member.show("etcd", "MainPID"), member.show("consumer", "ActiveState")) == ("0", "active")
 
 
 class TestReplacement:
@@ -78,8 +80,8 @@ class TestReplacement:
         third.power("POWER_OFF")
         third.power("POWER_ON")
         assert_fenced(third)
-        first.run(f"({CTL} cluster init --from-etcd) & until [ -e /var/lib/kvorum/etcd/agreed ]; do sleep 0.05; done; "
-                  "systemctl stop kvorum; wait $! || true".replace("--from-etcd", "--from-etcd --wait=3s"))  # fmt: skip
+        first.run(f"""{CTL} cluster init --from-etcd > /dev/null 2>&1 &
+            timeout 60 sh -c 'until [ -e /var/lib/kvorum/etcd/agreed ]; do sleep 0.05; done'; kill $!""")
         for member in site.members:
             succeeds(member, ABORT)
         site.check_clients()
@@ -106,7 +108,8 @@ class TestReplacement:
             quota = next(line for line in metrics.splitlines() if line.startswith("etcd_server_quota_backend_bytes"))
             assert float(quota.split()[1]) == 3 << 30
             assert not member.run("grep 'enable-auth\\|retention' /etc/kvorum/member.yaml || true")
-        assert "header" in site.client.run(f"curl -sf {APP.replace('=', ' ')} https://{stale}:2379/v3/kv/range -d '{{\"key\": \"eA==\"}}'")  # fmt: skip  # noqa: E501
+        curl = f"curl --silent --fail {APP.replace('=', ' ')} https://{stale}:2379"
+        assert "kvs" in site.client.run(curl + """/v3/kv/range --data '{"key": "bGVhc2Vk"}'""")
 
     def test_commands_are_repeatable_and_etcd_stays_fenced(self, site):
         first, second, _ = site.members

@@ -187,6 +187,8 @@ def test_renewal_copies_only_complete_pairs_and_outlives_the_originals():
         machine.run(renewal.renew)
     machine.put("/etc/etcd/server.key", new_key, "root")
     machine.run(renewal.renew)
+    machine.put(f"{own_files.DIRECTORY}/trusted-ca-file", "the operator's edit", "kvorum")
+    assert not machine.plan(renewal.renew).steps
     machine.apply(steps.DeleteTree("/etc/etcd"))
     assert "is missing" in machine.run(renewal.renew).notes[0]
     assert (machine.text(copy), machine.files[copy].owner) == (new_key, "kvorum")

@@ -13,6 +13,7 @@ from kvorum.node.join import from_etcd
 from kvorum.node.join.etcd_copy import SUMMARY
 from kvorum.pb.join_pb2 import EtcdCopy, JoinStatus, RestorePlan
 from tests import commands
+from tests.kvorum.ctl.in_process import ctl
 from tests.node.join.machines import machines
 from tests.servers import start_etcd
 from tests.waiting import DEADLINE_S
@@ -49,6 +50,14 @@ def test_higher_term_beats_a_longer_log_and_no_member_agrees_to_an_older_copy():
     assert not from_etcd.covers(plans[0], status(2, cluster_id=8).etcd)
 
 
+def copy_for(member, etcd, fence):
+    """Does the installer's part, with any file as the fence."""
+    (member.data_dir / ETCD_COPY).mkdir(parents=True)
+    copy = copy_data(etcd, str(member.data_dir), (os.getuid(), os.getgid()))
+    copy.fence = str(fence)
+    (member.data_dir / SUMMARY).write_bytes(copy.SerializeToString())
+
+
 @pytest.mark.live
 @pytest.mark.full
 @pytest.mark.always
@@ -61,12 +70,9 @@ def test_members_get_the_writes_of_the_most_recent_etcd_after_its_crash(tmp_path
             process = read_process(etcd.pid)
             for number, member in enumerate(reversed(cluster.members), 1):
                 revision = db.put(f"k{number}", bytes([number]) * 1_000_000).revision
+                db.get("k1")  # A single etcd 3.5.1 responds before it writes its WAL, and this read waits for that.
                 etcd.kill()
-                (member.data_dir / ETCD_COPY).mkdir(parents=True)
-                source = Etcd("etcd", process.data_dir, process.wal_dir, 7, 4 - number, [1, 2, 3])
-                copy = copy_data(source, str(member.data_dir), (os.getuid(), os.getgid()))
-                copy.fence = str(fence)
-                (member.data_dir / SUMMARY).write_bytes(copy.SerializeToString())
+                copy_for(member, Etcd("etcd", process.data_dir, process.wal_dir, 7, 4 - number, [1, 2, 3]), fence)
                 member.launch()
                 etcd.launch()
                 etcd.wait_ready(DEADLINE_S)
@@ -83,3 +89,23 @@ def test_members_get_the_writes_of_the_most_recent_etcd_after_its_crash(tmp_path
         cluster.assert_hashes_equal()
         assert not json.loads(cluster.ctl(f"{init} --from-etcd", last))["created"]
         assert not any((member.data_dir / ETCD_COPY).exists() for member in cluster.members)
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_etcds_users_keep_their_permissions(tmp_path):
+    with machines(tmp_path, 1, secure=False) as cluster:
+        (member,) = cluster.members
+        with start_etcd() as etcd:
+            for line in ("user add root:secret", "user add app:pw", "user grant-role app root", "auth enable"):
+                assert ctl(etcd, line).status == 0
+            result = ctl(etcd, "--user=root:secret cluster init --from-etcd")
+            assert result.status == 1 and "kvorum install member --from-etcd" in result.errors
+            process = read_process(etcd.pid)
+            etcd.kill()
+            copy_for(member, Etcd("etcd", process.data_dir, process.wal_dir, 7, 1, [1]), __file__)
+        member.launch()
+        output = cluster.ctl(f"--user=root:secret cluster init --from-etcd --wait={DEADLINE_S:.0f}s")
+        assert "has replaced etcd" in output
+        cluster.ctl("--user=app:pw put k v")
+        cluster.ctl("put k v", status=1)

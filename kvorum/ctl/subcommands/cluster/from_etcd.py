@@ -7,18 +7,21 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
-from kvorum import AsyncClient
+from kvorum import AsyncClient, EtcdError
+from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
 from kvorum.ctl.session import create_client
 from kvorum.ctl.subcommands.cluster.restore import POLL_S, RESTORE, ClusterRuns, WaitingMembers, wait_for_members
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, log, operator_command
+from kvorum.errors import Code
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest
-from kvorum.pb.operator_pb2 import RestoreRecord
+from kvorum.pb.operator_pb2 import DescribeRequest, RestoreRecord
 from kvorum.pb.rpc_pb2 import AlarmType
-from kvorum.tools.source.operator_client import OperatorClient
+from kvorum.tools.source.operator_client import DESCRIBE, OperatorClient
 
 SOURCE_ID: Final = b"etcd"
+INSTALL_FIRST: Final = "Run `kvorum install member --from-etcd` on each of etcd's machines first."
 
 
 @operator_command
@@ -30,6 +33,8 @@ async def init_from_etcd(context: OperatorContext) -> None:
     request = RestoreRequest(plan=plan, from_etcd=True)
     with suppress(ClusterRuns):  # `wait_for_members` checks whether it has come from etcd
         await _convert(waiting, request)
+    if not request.cluster_id:
+        await _reject_etcd(client)
     members = await wait_for_members(context, SOURCE_ID, wait_s)
     cluster = await OperatorClient(context.keyspaces.connection).peek()
     for alarm in cluster.alarms:
@@ -42,9 +47,23 @@ async def init_from_etcd(context: OperatorContext) -> None:
     context.show(text, {"cluster_id": cluster_id, "members": names, "created": is_new, "revision": revision})
 
 
+async def _reject_etcd(client: AsyncClient) -> None:
+    """Raises CommandFailed if the endpoint is still etcd. `wait_for_members` reports any other error."""
+    try:
+        await client.call(DESCRIBE, DescribeRequest(immediate=True))
+    except EtcdError as error:
+        if error.code == Code.UNIMPLEMENTED:
+            raise CommandFailed("etcd still runs at this endpoint", hint=INSTALL_FIRST) from None
+
+
 async def _convert(waiting: WaitingMembers, request: RestoreRequest) -> None:
     """Repeats the request until the commit, and sets its cluster ID. Raises ClusterRuns and CommandFailed."""
-    state = await waiting.call(RESTORE, request)
+    try:
+        state = await waiting.call(RESTORE, request)
+    except CommandFailed as error:
+        if "every listed member must respond" in error.text:
+            error.hint = f"{INSTALL_FIRST} To return to etcd, add --abort there."
+        raise
     request.cluster_id = state.cluster_id
     size_bytes = state.etcd.size_bytes
     log(
