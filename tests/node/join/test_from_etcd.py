@@ -2,16 +2,21 @@
 
 import json
 import os
+from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
+from kvorum.errors import ApiError
 from kvorum.install.etcd_data import copy_data
 from kvorum.install.etcd_unit import read_process
 from kvorum.install.interfaces import Etcd
 from kvorum.node.datadir import ETCD_COPY
 from kvorum.node.join import from_etcd
 from kvorum.node.join.etcd_copy import SUMMARY
-from kvorum.pb.join_pb2 import EtcdCopy, JoinStatus, RestorePlan
+from kvorum.node.join.waiting import Settings, WaitingMember
+from kvorum.pb.join_pb2 import AgreeRequest, CommitRequest, EtcdCopy, JoinStatus, RestorePlan
+from kvorum.pb.rpc_pb2 import Member
 from tests import commands
 from tests.kvorum.ctl.in_process import ctl
 from tests.node.join.machines import machines
@@ -48,6 +53,26 @@ def test_higher_term_beats_a_longer_log_and_no_member_agrees_to_an_older_copy():
     assert [from_etcd.covers(plan, statuses[1].etcd) for plan in (*plans, RestorePlan())] == [True, True, False, False]
     assert not from_etcd.covers(plans[0], None)
     assert not from_etcd.covers(plans[0], status(2, cluster_id=8).etcd)
+
+
+@pytest.mark.parametrize("withdraws_first", [True, False])
+def test_withdrawal_and_commit_exclude_each_other(withdraws_first):
+    urls, copy = ("http://a:2380",), status(1).etcd
+    settings = Settings("a", urls, urls, read_etcd_copy=lambda: copy)
+    member = WaitingMember(settings, None, Mock(), count(1).__next__, Mock())
+    proposal = AgreeRequest(members=[Member(ID=1, name="a", peerURLs=urls)])
+    with pytest.raises(ApiError, match="may lack writes"):
+        member.agree(proposal)
+    proposal.restore = from_etcd.plan_for(copy, RestorePlan()).SerializeToString()
+    commit = CommitRequest(cluster_id=member.agree(proposal).agreed_cluster_id)
+    if withdraws_first:
+        assert not member.withdraw().cluster_id
+        for handler, request in ((member.agree, proposal), (member.commit, commit)):
+            with pytest.raises(ApiError):
+                handler(request)
+    else:
+        member.commit(commit)
+        assert member.withdraw().cluster_id == commit.cluster_id
 
 
 def copy_for(member, etcd, fence):

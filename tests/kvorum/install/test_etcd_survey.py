@@ -1,0 +1,34 @@
+"""The dry run's checks of a real etcd. tests/systemd covers its unit and mTLS."""
+
+import os
+import urllib.request
+
+import pytest
+
+from kvorum.install import etcd_survey, etcd_unit, member_file
+from kvorum.install.interfaces import EtcdOptions
+from tests.servers import start_etcd
+from tests.waiting import DEADLINE_S
+
+
+def test_other_process_is_not_taken_for_etcd():
+    assert etcd_unit.read_process(os.getpid()) is None
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_v2_keys_and_a_data_directory_inside_etcds_are_obstacles(monkeypatch, tmp_path):
+    with start_etcd({"enable-v2": "true", "wal-dir": str(tmp_path / "wal")}) as server:
+        monkeypatch.setattr(etcd_unit, "unit_pids", lambda _unit: [os.getpid(), server.pid])
+        monkeypatch.setattr(etcd_unit, "unit_properties", lambda _unit, _names: {})
+        given = {"data-dir": str(tmp_path / "kvorum")}
+        etcd, obstacles, _ = etcd_survey.survey(EtcdOptions(), given, {})
+        assert (obstacles, etcd.data_dir, etcd.wal_dir) == ([], str(server.data_dir), str(tmp_path / "wal"))
+        assert etcd.member_ids == [etcd.member_id]
+        assert member_file.parse(member_file.edit(b"", etcd.settings)).config.join
+
+        request = urllib.request.Request(f"http://{server.address}/v2/keys/k", b"value=v", method="PUT")
+        urllib.request.urlopen(request, timeout=DEADLINE_S).close()
+        inside, v2 = etcd_survey.survey(EtcdOptions(), {"data-dir": f"{server.data_dir}/new"}, {}).obstacles
+        assert "must be outside" in inside and "has v2 keys" in v2
+        assert not etcd_survey.survey(EtcdOptions(leaves_v2_behind=True), given, {}).obstacles
