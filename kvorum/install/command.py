@@ -23,7 +23,7 @@ from kvorum.install.configure import Request
 from kvorum.install.execute import execute
 from kvorum.install.host import Host, this_release
 from kvorum.install.interfaces import EtcdOptions, Machine
-from kvorum.install.layout import MEMBER, SERVERS, Role
+from kvorum.install.layout import GATEWAY, MEMBER, SERVERS, Role
 from kvorum.node.datadir import DataDirError
 from kvorum.node.flags import command_line
 from kvorum.node.flags.table import FLAGS as MEMBER_FLAGS
@@ -179,7 +179,10 @@ def read_flags(role: Role, words: Sequence[str]) -> dict[str, str]:
     words = _with_sizes_in_bytes(words)
     given = _read_member_flags(words) if role == MEMBER else server_file.parse_words(role, words).texts
     given |= dict.fromkeys(removals.values(), "")
-    return {name: _stored_value(role, name, value) for name, value in given.items()}
+    stored = {name: _stored_value(role, name, value) for name, value in given.items()}
+    if role == GATEWAY and stored.get("standby-endpoints") == "":  # Only the probes of two clusters use these.
+        return dict.fromkeys(own_files.CLIENT_FLAGS, "") | stored
+    return stored
 
 
 def _with_sizes_in_bytes(words: Sequence[str]) -> list[str]:

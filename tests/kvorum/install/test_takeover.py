@@ -5,9 +5,10 @@ import pytest
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net import cluster_secret
 from kvorum.install import own_files, renewal, steps, takeover
+from kvorum.install.command import read_flags
 from kvorum.install.configure import Request
 from kvorum.install.interfaces import Etcd, EtcdOptions, EtcdPeer, EtcdSurvey
-from kvorum.install.layout import MEMBER, is_within
+from kvorum.install.layout import GATEWAY, MEMBER, is_within
 from tests.kvorum.install.machine import NOW_S, OLD, SECRET, FakeMachine, installed, visible
 
 SETTINGS = {
@@ -174,6 +175,10 @@ def test_rejections_precede_any_step():
         installed(MEMBER).plan(take_over)
     with pytest.raises(CommandFailed, match="would start without it"):
         waiting().install(MEMBER, {"data-dir": "/srv/other"})
+
+
+def test_gateway_drops_the_files_of_its_probes_with_its_standby_endpoints():
+    assert read_flags(GATEWAY, ["--standby-endpoints="]) == dict.fromkeys(("standby-endpoints", *CLIENT, "cacert"), "")
 
 
 def test_renewal_copies_only_complete_pairs_and_outlives_the_originals():
