@@ -7,7 +7,7 @@ from pathlib import PurePath
 from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.install import layout, member_file, server_file
+from kvorum.install import layout, member_file, own_files, server_file
 from kvorum.install.changes import Changes, Locking, is_unedited
 from kvorum.install.interfaces import Machine
 from kvorum.install.layout import BACKUP, MEMBER, RELEASES, RENEWAL, ROLES, SNAPSHOT, Role
@@ -52,7 +52,7 @@ def _remains_of_member(changes: Changes, own_paths: Sequence[str]) -> Remains:
     config = member_file.parse(changes.read(MEMBER.settings_file) or b"").config
     paths = [*own_paths, config.data_dir, config.wal_dir, layout.SECRET, layout.ROOT_CREDENTIALS]
     if not any(_is_in_use(changes.machine, other) for other in (BACKUP, *MEMBER.companions)):
-        paths.append(BACKUP.files_dir)
+        paths += [BACKUP.files_dir, own_files.DIRECTORY]
     advice = []
     if identity := re.search(r'"member-id": "(\w+)"', changes.text(f"{config.data_dir}/member/identity")):
         advice.append(f"If the cluster should forget it, run `kvorumctl member remove {identity[1]}`.")
