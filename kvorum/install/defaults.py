@@ -83,9 +83,14 @@ def _log_rotation(given: Values) -> dict[str, str]:
 
 def _memory_limit(role: Role, given: Values, memory_bytes: int) -> str:
     """Returns half of the memory, or the server's minimum if that is more."""
+    return f"{max(memory_bytes // 2, min_memory_bytes(role, given)) >> 20}MiB"
+
+
+def min_memory_bytes(role: Role, given: Values) -> int:
+    """Returns the least memory that a member or proxy needs under load."""
     processes = max(1, parse_int64(given.get("front-workers") or given.get("workers") or "1"))
     plan = (member_plan if role == MEMBER else proxy_plan)(processes, has_audit=True)
-    return f"{max(memory_bytes // 2, plan.min_bytes) >> 20}MiB"
+    return plan.min_bytes
 
 
 def check_first_flags(role: Role, values: Values, *, without_mtls: bool) -> None:

@@ -7,10 +7,10 @@ from pathlib import PurePath
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.sizes import parse_size
-from kvorum.install import files
+from kvorum.install import defaults, files
 from kvorum.install.changes import Changes
 from kvorum.install.interfaces import Findings, Values
-from kvorum.install.layout import Role, is_within
+from kvorum.install.layout import MEMBER, PROXY, Role, is_within
 from kvorum.install.units import BIND_CAPABILITY, Unit
 
 
@@ -24,6 +24,8 @@ def provide(changes: Changes, role: Role, unit: Unit, values: Values, findings: 
         _check_socket(role, unit, path)
     _check_environment_files(changes, role, unit)
     _warn_of_memory_limit(changes, unit, values)
+    if role in (MEMBER, PROXY):
+        _warn_of_too_little_memory(changes, role, unit, values)
     changes.notes += [f"Warning: {text}" for text in findings.warnings]
 
 
@@ -62,3 +64,13 @@ def _warn_of_memory_limit(changes: Changes, unit: Unit, values: Values) -> None:
         changes.notes.append(f"Warning: --memory-limit={text} is above the unit's {unit_bytes >> 20}MiB, which holds.")
     elif machine_bytes < parse_size(text):
         changes.notes.append(f"Warning: --memory-limit={text} is above this machine's {machine_bytes >> 20}MiB.")
+
+
+def _warn_of_too_little_memory(changes: Changes, role: Role, unit: Unit, values: Values) -> None:
+    unit_bytes = unit.memory_limit_bytes(changes.machine.memory_bytes)
+    min_bytes = defaults.min_memory_bytes(role, values)
+    if 0 < unit_bytes < min_bytes:
+        changes.notes.append(
+            f"Warning: {role.unit} may be killed, because its memory limit of {unit_bytes >> 20}MiB "
+            f"is below the server's minimum of {min_bytes >> 20}MiB."
+        )

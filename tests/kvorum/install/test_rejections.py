@@ -235,6 +235,13 @@ def test_default_memory_limit_yields_to_a_lower_one_of_a_later_drop_in(role, lin
     assert machine.settings(role).get("memory-limit") == expected
 
 
+@pytest.mark.parametrize("role", [MEMBER, PROXY], ids=lambda role: role.name)
+@pytest.mark.parametrize(("limit", "warns"), [("512", True), ("50M", True), ("512M", False)])
+def test_units_memory_limit_below_the_servers_minimum_causes_a_warning(role, limit, warns):
+    notes = with_drop_in(role, f"MemoryMax={limit}").install(role, {}).notes
+    assert ("may be killed" in str(notes)) == warns
+
+
 def test_operators_own_memory_limit_stays_with_a_warning():
     machine = with_drop_in(PROXY, "MemoryMax=1G")
     assert "above the unit's 1024MiB" in str(machine.install(PROXY, {"memory-limit": "2GiB"}).notes)
