@@ -85,6 +85,8 @@ def locust_command(host: str, args: argparse.Namespace, stem: Path) -> list[str]
     if not args.web:
         command += ["--headless", "--only-summary", "--run-time", f"{args.duration}s"]
         command += ["--html", f"{stem}.html", "--figures", f"{stem}.json"]
+    if args.scenario in (NOISY_NEIGHBOUR, TENANT_MOVE):
+        command.append("--min-rate=0")  # their users are meant to pause or to be throttled
     if args.scenario == NOISY_NEIGHBOUR:
         command += ["--tenants", str(args.tenants)]
         command += ["--tenancy", "authority" if tenants_by_name(args) else "prefix"]

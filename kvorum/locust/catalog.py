@@ -50,6 +50,7 @@ class Spec(NamedTuple):
         return (
             *self.own_options,
             Option("user-rate", self.user_rate, "tasks per second per user; 0: unlimited"),
+            Option("min-rate", 0.9, "fail below this fraction of the requested tasks or users; 0: never", 0, 1),
             Option("connections", 0, "connections that the users of a process share; 0: one per user"),
         )
 

@@ -177,6 +177,7 @@ class ReportingCore(PrefixedCore):
         self.connection = connection
         self.run = connection.run
         self.event_observer = self.run.on_event_read
+        self.calls_begun = self.calls_ended = 0
         self.leases: set[int] = set()
         """The leases that this user may still hold. They are revoked when it stops."""
 
@@ -213,6 +214,7 @@ class ReportingCore(PrefixedCore):
         if isinstance(request, rpc.LeaseRevokeRequest):
             run.live_leases.discard(request.ID)
         sent_at, started_at = run.clock.now(), time.perf_counter()
+        self.calls_begun += 1
         try:
             reply: Any = await super().call(method, request, endpoint=endpoint, timeout=timeout)
         except EtcdError as error:
@@ -226,6 +228,8 @@ class ReportingCore(PrefixedCore):
             if not isinstance(error, RescheduleTask):  # callers that wait for one login share its error
                 error.__class__ = _aborting_task(type(error))  # type: ignore[arg-type]  # a class is hashable
             raise
+        finally:
+            self.calls_ended += 1
         seconds = time.perf_counter() - started_at
         if isinstance(reply, rpc.LeaseGrantResponse):
             self.leases.add(reply.ID)

@@ -4,13 +4,16 @@ A run is rejected before it starts if --prefix is empty, an option is invalid, t
 another host, or the user cannot read and delete under the prefix. It ends in three *phases*, which all processes
 complete in step: stop the users, wait for outstanding events, and revoke the leases. The coordinator then deletes the
 keys under the run's random prefix, also after a failure or signal, unless the access check has failed. It fails the run
-if a worker was lost, a required call never succeeded, or --max-p99 was exceeded.
+if a worker was lost, a required call never succeeded, --max-p99 was exceeded or --min-rate was missed.
+
+With --reset-stats a run begins with a *warm-up*, which is not measured, and lasts until all users have started.
 
 Each worker sends the master a `SYNC` message ten times a second, with its acknowledged writes and the phase that it has
 completed. The reply has the master's clock, the other workers' writes and the phase to enter. The master ends the run
 before locust stops the workers, so the result does not depend on the order of locust's stop events.
 """
 
+import math
 import secrets
 import time
 from dataclasses import dataclass, field
@@ -20,23 +23,26 @@ import gevent
 from gevent.event import Event
 from locust.env import Environment
 from locust.rpc import Message
-from locust.runners import MasterRunner
+from locust.runners import STATE_MISSING, MasterRunner
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed
 from kvorum.client.exceptions import EtcdError, PermissionDenied
 from kvorum.ctl.session import to_command_error
 from kvorum.ctl.subcommands.load.loadtest import is_writable
 from kvorum.locust.catalog import EMPTY_PREFIX
-from kvorum.locust.report import log, unmet_requirements
+from kvorum.locust.report import log, shortfalls, unmet_requirements
 from kvorum.locust.run import POLL_S, Phase, Run, Write, options_of
 from kvorum.locust.settings import Target
 from kvorum.locust.timing import SharedClock
+from kvorum.locust.usage import Usage, combine
 
 SYNC: Final = "kvorum_sync"
 
 PEER_TIMEOUT_S: Final = 30.0
 """How long the master and a worker wait for each other's messages."""
 INTERRUPTED_PEER_TIMEOUT_S: Final = 10.0
+_NOTICE_S: Final = 0.3
+"""The time in which the workers learn that the warm-up is about to end."""
 
 
 @dataclass(slots=True)
@@ -44,9 +50,13 @@ class _WorkerState:
     """What the master knows of a worker. `undelivered` has the other workers' writes for its next reply."""
 
     seen_at: float
-    has_users: bool = False
+    takes_part: bool = False
+    """Whether it has users, or was connected at the start and so may have some that it has not reported."""
     completed: int = Phase.LOAD
-    saturation: float = 0.0
+    ready_at: float = -math.inf
+    """The latest time on the shared clock by which all of its users had started."""
+    usage: Usage = field(default_factory=Usage)
+    succeeded_rows: list[str] = field(default_factory=list)
     undelivered: list[Write] = field(default_factory=list)
 
 
@@ -74,13 +84,19 @@ class Coordinator:
         self._phase = Phase.LOAD
         self._preparing: gevent.Greenlet | None = None
         self._ending: gevent.Greenlet | None = None
+        self._warming_up: gevent.Greenlet | None = None
+        self._leaving_workers: set[str] = set()
         self._has_access = False
+        # Locust would reset the statistics as soon as the users exist, before they have connected.
+        self._options.run_warms_up, environment.reset_stats = environment.reset_stats, False
         self.run: Run | None = None
         self.has_started = False
         """Whether users were started for the latest run."""
         self.is_interrupted = False
-        self.saturation = 0.0
-        """The fraction of the latest run in which its busiest process lacked CPU."""
+        self.usage = Usage()
+        """The load of the latest run, once it has ended."""
+        self.measuring = Event()
+        """Set when the latest run is past any warm-up."""
         self.worker_interrupted = Event()
         if self._master is not None:
             self._master.register_message(SYNC, self._on_sync)
@@ -109,7 +125,8 @@ class Coordinator:
             self.run = run = self._scenario(self._environment, target, self._clock)
         except ValueError as error:
             raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
-        self._workers, self._phase, self._ending, self.saturation = {}, Phase.LOAD, None, 0.0
+        self._workers, self._phase, self._ending, self.usage = {}, Phase.LOAD, None, Usage()
+        self.measuring = Event()
         self._preparing = gevent.spawn(self._prepare_cluster, run)
         failure = self._preparing.get()
         if isinstance(failure, CommandFailed):
@@ -150,10 +167,35 @@ class Coordinator:
             user_class.fixed_count = count
         self._options.run_started_at = self._clock.now()
         self.has_started = True
+        run.tasks.reset(time.perf_counter())
+        if not self._options.run_warms_up:
+            self.measuring.set()
         if self._master is None:
-            gevent.spawn(run.measure_saturation)
-        else:  # a worker needs the others' writes even if they arrive before its first message
-            self._workers = {worker_id: _WorkerState(time.monotonic()) for worker_id in self._master.clients}
+            gevent.spawn(run.monitor)
+            return
+        # A worker needs the others' writes even if they arrive before its first message.
+        for worker in self._master.clients.all:
+            self._workers[worker.id] = _WorkerState(time.monotonic(), takes_part=worker.state != STATE_MISSING)
+        if self._leaving_workers & self._workers.keys():
+            self._on_worker_interrupted()
+
+    def on_users_spawned(self) -> None:
+        """Ends the warm-up, if any, once these users have started. Each change of the users repeats that."""
+        run = self.current_run()
+        if run is None or not self._options.run_warms_up:
+            return
+        if self._warming_up is not None:
+            self._warming_up.kill(block=False)
+        self._warming_up = gevent.spawn(self._warm_up, run, self._clock.now())
+
+    def _warm_up(self, run: Run, spawned_at: float) -> None:
+        while run.starting_users or any(worker.ready_at < spawned_at for worker in self._responding_workers()):
+            if run.stopped.wait(POLL_S):
+                return
+        run.end_warm_up(self._clock.now() + _NOTICE_S)
+        if not run.stopped.wait(_NOTICE_S):
+            log.info("Resetting stats: all users have started")
+            self.measuring.set()
 
     def interrupt(self) -> None:
         self.is_interrupted = True
@@ -171,11 +213,12 @@ class Coordinator:
     def _end(self, run: Run) -> None:
         assert self._preparing is not None
         self._preparing.kill()
+        self.measuring.set()
         try:
             for phase in (Phase.DRAIN, Phase.CHECK, Phase.CLOSE):
                 self._phase = phase
                 run.execute(phase)
-                while self.has_started and self._pending_workers(phase):
+                while self.has_started and any(worker.completed < phase for worker in self._responding_workers()):
                     gevent.sleep(POLL_S)
             if self.has_started:
                 self._judge(run)
@@ -188,37 +231,55 @@ class Coordinator:
     def _judge(self, run: Run) -> None:
         """Reports the failures that only the whole run shows."""
         workers = self._workers.values()
-        self.saturation = max([run.saturation.fraction, *(worker.saturation for worker in workers)])
-        if any(worker.has_users and worker.completed < Phase.CLOSE for worker in workers):
+        self.usage = combine([run.usage(), *(worker.usage for worker in workers)])
+        if any(worker.takes_part and worker.completed < Phase.CLOSE for worker in workers):
             run.reporter.fail("workers", "a worker was lost before it had completed its checks and its cleanup")
-        for name, text in list(unmet_requirements(self._environment.stats, run.required, self._options.max_p99)):
+        options, stats = self._options, self._environment.stats
+        rows = run.reporter.succeeded_rows.union(*(worker.succeeded_rows for worker in workers))
+        for name, text in list(unmet_requirements(stats, run.required, rows, options.max_p99)):
             run.reporter.fail(name, text)
+        for text in shortfalls(self.usage, self.expected_users, options.min_rate):
+            run.reporter.fail("--min-rate", text)
 
-    def _pending_workers(self, phase: Phase) -> bool:
-        """Returns whether any worker that still responds has yet to complete the phase."""
+    @property
+    def expected_users(self) -> int:
+        """The number of users that the run had to start: 0 if a shape, the web UI or a signal decided that."""
+        is_fixed = self._options.headless and self._environment.shape_class is None and not self.is_interrupted
+        return (self._options.num_users or 0) if is_fixed else 0
+
+    def _responding_workers(self) -> list[_WorkerState]:
         if self._master is None:
-            return False
+            return []
         now = time.monotonic()
         timeout_s = INTERRUPTED_PEER_TIMEOUT_S if self.is_interrupted else PEER_TIMEOUT_S
         workers = [self._workers.setdefault(worker_id, _WorkerState(now)) for worker_id in self._master.clients]
-        return any(worker.completed < phase and now < worker.seen_at + timeout_s for worker in workers)
+        return [worker for worker in workers if now < worker.seen_at + timeout_s]
+
+    def _on_worker_interrupted(self) -> None:
+        self.is_interrupted = True
+        self.worker_interrupted.set()
 
     def _on_sync(self, msg: Message, **_: Any) -> None:
         assert self._master is not None
         data, run, now = msg.data, self.run, time.monotonic()
         reply = {"sent_at": data["sent_at"], "master_time": self._clock.now(), "run_id": None}
+        reply["is_leaving"] = data["is_interrupted"]
+        if data["is_interrupted"]:  # the worker may not know of the run yet, or the run may start before it has left
+            self._leaving_workers.add(msg.node_id)
+            if self.current_run() is not None:
+                self._on_worker_interrupted()
         if run is not None and self.has_started:
             worker = self._workers.setdefault(msg.node_id, _WorkerState(now))
             worker.seen_at = now
             if data["run_id"] == run.id:
-                worker.has_users, worker.completed = data["has_users"], data["completed"]
-                worker.saturation = data["saturation"]
+                worker.takes_part |= data["has_users"]
+                worker.completed, worker.ready_at = data["completed"], data["ready_at"]
+                worker.usage, worker.succeeded_rows = Usage(*data["usage"]), data["succeeded_rows"]
                 for other in self._workers.values():
                     if other is not worker and now < other.seen_at + PEER_TIMEOUT_S:
                         other.undelivered += data["writes"]
-                if data["is_interrupted"]:
-                    self.worker_interrupted.set()
             reply |= {"run_id": run.id, "scenario": run.spec.name, "phase": int(self._phase)}
             reply |= {"writes": worker.undelivered, "is_interrupted": self.is_interrupted}
+            reply["warm_up_ends_at"] = run.warm_up_ends_at
             worker.undelivered = []
         self._master.send_message(SYNC, reply, client_id=msg.node_id)

@@ -35,6 +35,7 @@ from kvorum.base.durations import parse_duration_ns
 from kvorum.locust.catalog import DEFAULT_PREFIX, RESULT_OPTIONS
 from kvorum.locust.coordinator import INTERRUPTED_PEER_TIMEOUT_S, Coordinator
 from kvorum.locust.csv_files import patch_locust
+from kvorum.locust.duration import Duration
 from kvorum.locust.forks import Forks
 from kvorum.locust.report import Reporter, keep_violations_on_reset, log, results, with_verdict
 from kvorum.locust.run import POLL_S, Run, options_of
@@ -120,6 +121,7 @@ class _Process:
         self._options = options_of(environment)
         self._signalled_at: float | None = None
         self._user_counts: dict[str, int] = {}
+        self._duration = None if isinstance(runner, WorkerRunner) else Duration(environment, runner.quit)
         self.node = (
             Worker(environment, runner, _scenario)
             if isinstance(runner, WorkerRunner)
@@ -135,7 +137,9 @@ class _Process:
         hooks.quit.add_listener(self._on_quit)
         keep_violations_on_reset(self._environment)
         self._handle_signals()
+        gevent.spawn(self._handle_signals)  # locust is about to install its own SIGTERM handler
         if isinstance(self.node, Coordinator):
+            hooks.spawning_complete.add_listener(self._on_users_spawned)
             self.node.worker_interrupted.rawlink(lambda _: gevent.spawn(self._on_worker_interrupted))
             if (web_ui := self._environment.web_ui) is not None and web_ui.app is not None:
                 web_ui.app.after_request(self._on_web_response)
@@ -150,10 +154,13 @@ class _Process:
     def _on_start(self, **_: Any) -> None:
         self._handle_signals()  # locust has installed its own SIGTERM handler meanwhile
         if isinstance(self.node, Coordinator):
+            assert self._duration is not None
+            self._duration.restore_option()
             state = self._runner.state
             self._runner.update_state(STATE_SPAWNING)  # Otherwise the web page returns to its form during the setup.
             try:
                 self.node.start()
+                self._duration.start(self.node.measuring)
             except gevent.GreenletExit:  # The page has stopped or edited the run, whose initial data is incomplete.
                 self.node.end()
                 raise
@@ -165,7 +172,13 @@ class _Process:
                 if self._runner.state == STATE_SPAWNING:
                     self._runner.update_state(state)
 
+    def _on_users_spawned(self, **_: Any) -> None:
+        assert isinstance(self.node, Coordinator)
+        self.node.on_users_spawned()
+
     def _on_stopping(self, **_: Any) -> None:
+        if self._duration is not None:
+            self._duration.on_stopping()
         runner, caller = self._runner, gevent.getcurrent()
         counts = runner.reported_user_classes_count if isinstance(runner, MasterRunner) else runner.user_classes_count
         if any(counts.values()):
@@ -185,13 +198,14 @@ class _Process:
             return
         if self._options.figures:
             Path(self._options.figures).write_text(json.dumps(results(self._environment.stats), indent=1))
-        if self.node.is_interrupted and self._options.headless and self._options.run_time:
+        has_end = self._options.run_time or self._environment.shape_class is not None
+        if self.node.is_interrupted and self._options.headless and has_end:
             self._environment.process_exit_code = EXIT_INTERRUPTED
 
     def _on_quit(self, exit_code: int, **_: Any) -> None:
         if isinstance(self.node, Worker) or not self.node.has_started:
             return
-        lines, verdict = self._warnings(), self._verdict(exit_code)
+        lines, verdict = self._summary(), self._verdict(exit_code)
         if self._options.html_file and (report := Path(self._options.html_file)).is_file():
             report.write_bytes(with_verdict(report.read_bytes(), verdict, lines))
             lines.append(f"Report: {self._options.html_file}")
@@ -199,7 +213,7 @@ class _Process:
 
     def _on_web_response(self, response: flask.Response) -> flask.Response:
         if flask.request.path.endswith("/stats/report"):
-            response.set_data(with_verdict(response.get_data(), self._verdict(0), self._warnings()))
+            response.set_data(with_verdict(response.get_data(), self._verdict(0), self._summary()))
         return response
 
     def _verdict(self, exit_code: int) -> str:
@@ -208,19 +222,27 @@ class _Process:
         result = "FAILED" if has_failed else "passed" if self.node.has_started and not self.node.run else "not finished"
         return f"{_scenario.spec.name}: {'interrupted' if exit_code == EXIT_INTERRUPTED else result}"
 
+    def _summary(self) -> list[str]:
+        assert isinstance(self.node, Coordinator)
+        usage = self.node.usage
+        return [*([f"Rate: {usage.rate_text}"] if usage.requested_rate else []), *self._warnings()]
+
     def _warnings(self) -> list[str]:
         assert isinstance(self.node, Coordinator)
         lines = []
-        started, users = sum(self._user_counts.values()), self._options.num_users or 0
-        is_complete = self._options.headless and not self.node.is_interrupted
-        if is_complete and self._environment.shape_class is None and started < users:
+        started, users, saturation = (
+            sum(self._user_counts.values()),
+            self.node.expected_users,
+            self.node.usage.saturation,
+        )
+        if started < users:
             lines.append(
                 f"Warning: only {started} of {users} users were running at the end. All must start within the run's "
                 "duration: see --spawn-rate."
             )
-        if self.node.saturation >= SATURATION_WARNING:
+        if saturation >= SATURATION_WARNING:
             lines.append(
-                f"Warning: the load generator was the bottleneck: a process lacked CPU for {self.node.saturation:.0%} "
+                f"Warning: the load generator was the bottleneck: a process lacked CPU for {saturation:.0%} "
                 "of the run, and the latencies include its delays. Use more --processes or machines, or less load."
             )
         return lines

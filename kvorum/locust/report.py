@@ -2,17 +2,21 @@
 
 Each measurement goes to a *row* of the statistics, which has a type and a name. A *violation* is a failed correctness
 check or stream. The test fails on any failed call or violation, on a retry with --fail-on-retry, if a required row has
-no success, or if a p99 exceeds --max-p99. Resetting the statistics discards measurements and failed calls, but never a
-violation.
+no success, if a p99 exceeds --max-p99, or if the load stays below --min-rate. Resetting the statistics discards
+measurements and failed calls, but never a violation.
 """
 
 import html
 import logging
-from collections.abc import Callable, Iterator, Sequence
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from locust.env import Environment
 from locust.stats import RequestStats
+
+from kvorum.locust.usage import Usage
 
 CALL: Final = "grpc"
 EVENT: Final = "event"
@@ -44,6 +48,10 @@ class Reporter:
         self._fire: Callable[..., None] = environment.events.request.fire
         self._fail_on_retry = fail_on_retry
         self.is_muted = False
+        self.measure_from = -math.inf
+        """Successes that began before this value of `time.perf_counter` belong to the warm-up, and are left out."""
+        self.succeeded_rows: set[str] = set()
+        """The names of the calls, events and scenario's operations that have succeeded, also in the warm-up."""
         self._retry_rows: set[str] = set()
 
     def record(
@@ -52,6 +60,11 @@ class Reporter:
         """Reports a success, or a failure that makes the run fail. Without `seconds` it is only counted."""
         if self.is_muted:
             return
+        if error is None:
+            if kind not in (CONNECTION, RETRY):
+                self.succeeded_rows.add(name)
+            if time.perf_counter() - (seconds or 0.0) < self.measure_from:
+                return
         self._fire(
             request_type=kind,
             name=name,
@@ -101,23 +114,32 @@ def keep_violations_on_reset(environment: Environment) -> None:
     environment.events.reset_stats.add_listener(keep_exceptions)
 
 
-def unmet_requirements(stats: RequestStats, required: Sequence[str], max_p99_ms: float) -> Iterator[tuple[str, str]]:
+def unmet_requirements(
+    stats: RequestStats, required: Sequence[str], succeeded_rows: Iterable[str], max_p99_ms: float
+) -> Iterator[tuple[str, str]]:
     """Yields the name and text of each failure that only the whole run shows.
 
-    Each of `required` must be a prefix of the name of a row that has a success.
+    Each of `required` must be a prefix of the name of a row that has a success, if only in `succeeded_rows`. The
+    statistics, which lack the warm-up, must have some success too.
     """
     succeeded = {key: entry for key, entry in stats.entries.items() if entry.num_requests > entry.num_failures}
-    names = [name for name, kind in succeeded if kind not in (CONNECTION, RETRY)]
-    for prefix in required:
-        if not any(name.startswith(prefix) for name in names):
-            yield (
-                "coverage",
-                f"no {prefix or 'call'} succeeded, so the run checked nothing: raise --users or its duration",
-            )
+    measured = [name for name, kind in succeeded if kind not in (CONNECTION, RETRY)]
+    names = [*measured, *succeeded_rows]
+    missing = [prefix for prefix in required if not any(name.startswith(prefix) for name in names)]
+    for prefix in missing or ([] if measured else [""]):
+        yield "coverage", f"no {prefix or 'call'} succeeded, so the run checked nothing: raise --users or its duration"
     for (name, kind), entry in sorted(succeeded.items()):
         p99_ms = entry.get_response_time_percentile(0.99)
         if max_p99_ms and kind in (CALL, EVENT) and p99_ms > max_p99_ms:
             yield "--max-p99", f"the p99 of {name} is {p99_ms} ms, above {max_p99_ms:g} ms"
+
+
+def shortfalls(usage: Usage, users: int, min_fraction: float) -> Iterator[str]:
+    """Yields the text of each way in which the load stayed below --min-rate. `users` were requested."""
+    if usage.started_users < min_fraction * users:
+        yield f"only {usage.started_users:,} of {users:,} users started: raise --spawn-rate or --duration"
+    if usage.falls_short(min_fraction):
+        yield f"the users ran only {usage.rate_text}"
 
 
 def with_verdict(report: bytes, verdict: str, warnings: Sequence[str]) -> bytes:

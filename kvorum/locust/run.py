@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
+import math
 import time
 from argparse import Namespace
 from collections import defaultdict
@@ -36,6 +37,8 @@ from kvorum.locust.client import Connection, ReportingClient
 from kvorum.locust.report import Reporter, log
 from kvorum.locust.settings import Target
 from kvorum.locust.timing import EventDelays, Saturation, SharedClock
+from kvorum.locust.usage import TaskMeter, Usage
+from kvorum.locust.warm_up import StartingUsers
 from kvorum.pb import mvcc_pb2 as mvcc
 
 SETTLE_S = 30.0
@@ -100,7 +103,14 @@ class Run:
         self.share_write: Callable[[Write], None] | None = None
         self.live_leases: set[int] = set()
         """The leases that users have granted, and not begun to revoke."""
-        self.saturation = Saturation()
+        self.tasks = TaskMeter(time.perf_counter())
+        self.starting_users = StartingUsers()
+        self.warm_up_ends_at: float | None = None
+        """The time on the shared clock at which the latest warm-up ends, once that is known."""
+        if self.options.run_warms_up:
+            self.reporter.measure_from = math.inf
+        self._saturation = Saturation()
+        self._final_usage: Usage | None = None
         self.connection_numbers = itertools.count(getattr(environment.runner, "worker_index", 0))
         """A counter that spreads the connections evenly over the endpoints."""
         self._delays = EventDelays(self.reporter.record_event)
@@ -198,13 +208,34 @@ class Run:
         self._progress += 1
         self._delays.on_event("Watch event", revision, self.clock.now(), size_bytes)
 
-    def measure_saturation(self) -> None:
-        """Samples whether this process lacks CPU, until the load stops."""
+    def monitor(self) -> None:
+        """Samples whether this process lacks CPU and whether its users have started, until the load stops."""
         wall, cpu = time.perf_counter(), time.process_time()
         while not self.stopped.wait(Saturation.INTERVAL_S):
             previous_wall, previous_cpu = wall, cpu
             wall, cpu = time.perf_counter(), time.process_time()
-            self.saturation.on_timer(wall - previous_wall, cpu - previous_cpu)
+            self._saturation.on_timer(wall - previous_wall, cpu - previous_cpu)
+            self.starting_users.poll()
+
+    def end_warm_up(self, ends_at: float) -> None:
+        """Leaves out what begins before this time on the shared clock, and resets the statistics then."""
+        self.warm_up_ends_at = ends_at
+        remaining_s = max(0.0, ends_at - self.clock.now())
+        self.reporter.measure_from = time.perf_counter() + remaining_s
+        gevent.spawn_later(remaining_s, self._reset_measurements)
+
+    def _reset_measurements(self) -> None:
+        if not self.stopped.is_set():
+            self.environment.stats.reset_all()
+            self.tasks.reset(time.perf_counter())
+            self._saturation = Saturation()
+
+    def usage(self) -> Usage:
+        """Returns this process's load since the warm-up, until now or until the load stopped."""
+        if self._final_usage is not None:
+            return self._final_usage
+        usage = self.tasks.usage(time.perf_counter())
+        return usage._replace(saturation=self._saturation.fraction, longest_stall_s=self._saturation.longest_stall_s)
 
     # The phases that end the run.
 
@@ -233,6 +264,7 @@ class Run:
             gevent.sleep(POLL_S)
 
     def _drain(self) -> None:
+        self._final_usage = self.usage()
         self.stopped.set()
         runner = self.environment.runner
         assert runner is not None

@@ -8,6 +8,7 @@ missing at the end. Calls stay under the test's own prefix, and delete only the 
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
@@ -36,6 +37,7 @@ Q = TypeVar("Q", bound=Message)
 R = TypeVar("R", bound=Message)
 
 _LOGGED_VIOLATIONS: Final = 20
+_RETRY_S: Final = 1.0
 _MAX_TXN_PUTS: Final = 100
 _MAX_TXN_BYTES: Final = 512 * 1024
 
@@ -168,6 +170,7 @@ class Calls:
 
 class ScenarioUser(User):
     abstract = True
+    _max_first_task_s = math.inf
 
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
@@ -175,3 +178,16 @@ class ScenarioUser(User):
         self.calls = Calls(self.load, self.client)
         self.name = secrets.token_hex(6).encode()
         """A random name that is unique among the users of all workers."""
+
+
+class WatchingUser(ScenarioUser):
+    """A user whose one task lasts for the whole run, so that --user-rate requests nothing of it."""
+
+    abstract = True
+
+    def _requested_rate(self) -> float:
+        return 0.0
+
+    def wait_time(self) -> float:
+        """Returns the delay before the task is retried, after a call has failed."""
+        return _RETRY_S

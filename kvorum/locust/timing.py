@@ -88,9 +88,11 @@ class Saturation:
 
     def __init__(self) -> None:
         self._total_s = self._saturated_s = 0.0
+        self.longest_stall_s = 0.0
 
     def on_timer(self, elapsed_s: float, cpu_s: float) -> None:
         self._total_s += elapsed_s
+        self.longest_stall_s = max(self.longest_stall_s, elapsed_s - self.INTERVAL_S)
         if cpu_s >= self.BUSY_CPU * elapsed_s or elapsed_s >= self.INTERVAL_S + self.LATE_S:
             self._saturated_s += elapsed_s
 

@@ -5,8 +5,9 @@ deleted when the run ends. A user's leases are revoked then too, or earlier if t
 creates after the run has stopped never starts.
 """
 
-from collections.abc import Callable
-from typing import Any
+import random
+import time
+from typing import Any, ClassVar
 
 import gevent
 import locust
@@ -18,6 +19,8 @@ from kvorum.client.blocking.client import Client
 from kvorum.locust.client import ReportingClient
 from kvorum.locust.hooks import current_run
 from kvorum.locust.run import Run
+from kvorum.locust.timing import Saturation
+from kvorum.locust.usage import Pace
 
 
 class User(locust.User):
@@ -32,13 +35,17 @@ class User(locust.User):
     """A `kvorum.Client` with its own connection. Its keys are relative to the run's prefix, which all workers share.
     They are deleted at the end, and its leases are revoked."""
 
+    _max_first_task_s: ClassVar[float] = 5.0
+    """How long a warm-up waits for a first task that keeps making calls, since it may never end."""
+
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
         run = current_run()
         while run is None:  # until locust stops, which kills the greenlet that spawns users
             Event().wait()
         self._run = run
-        self._pace = pace(run.options.user_rate)
+        self._rate = rate = self._requested_rate()
+        self._pace = Pace(rate, time.perf_counter(), random.random()) if rate > 0 else None
         self.client = self._connect(run)
 
     @classmethod
@@ -51,22 +58,34 @@ class User(locust.User):
 
     def wait_time(self) -> float:
         """Limits the user to --user-rate tasks per second."""
-        return self._pace(self)
+        if self._pace is None:
+            return 0.0
+        self._run.tasks.on_paced_task(type(self))
+        return self._pace.wait_s(time.perf_counter())
 
     def start(self, group: Group) -> Any:
+        run, wait_time = self._run, self.wait_time
+
+        def after_task() -> float:
+            run.starting_users.discard(self.client.core)
+            return wait_time()
+
+        vars(self)["wait_time"] = after_task  # locust has no event for the end of a task
+        run.starting_users.add(self.client.core, self._max_first_task_s / Saturation.INTERVAL_S)
+        run.tasks.on_user_started(type(self), self._rate, time.perf_counter())
         greenlet = super().start(group)
         greenlet.link(self._on_exit)  # subclasses override `on_stop` without calling it
         return greenlet
+
+    def _requested_rate(self) -> float:
+        """Returns this user's tasks per second, where 0 is unlimited."""
+        return float(self._run.options.user_rate)
 
     def _connect(self, run: Run) -> ReportingClient:
         return run.connect()
 
     def _on_exit(self, _: gevent.Greenlet) -> None:
+        self._run.starting_users.discard(self.client.core)
+        self._run.tasks.on_user_stopped(type(self), self._rate, time.perf_counter())
         if not self._run.stopped.is_set():
             self._run.on_user_stopped(self.client)
-
-
-def pace(rate: float) -> Callable[[locust.User], float]:
-    """Returns a wait function for `rate` tasks per second, where 0 is unlimited."""
-    wait: Callable[[locust.User], float] = locust.constant_throughput(rate) if rate > 0 else locust.constant(0)
-    return wait

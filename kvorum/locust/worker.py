@@ -8,6 +8,7 @@ The master normally deletes the run's keys. A worker deletes them in CLOSE only 
 A worker whose settings are invalid, or that has another scenario than the master, withdraws and fails the run.
 """
 
+import math
 import sys
 import time
 from typing import Any, Final
@@ -24,6 +25,7 @@ from kvorum.locust.report import Reporter, log
 from kvorum.locust.run import POLL_S, Phase, Run, Write, options_of
 from kvorum.locust.settings import Target
 from kvorum.locust.timing import SharedClock
+from kvorum.locust.usage import Usage
 
 _SYNC_INTERVAL_S: Final = 0.1
 _REPLY_TIMEOUT_S: Final = 1.0
@@ -51,13 +53,17 @@ class Worker:
         self._replied = Event()
         self._replied_at = time.monotonic()
         self._is_interrupted = False
-        self._master_has_run = False
+        self._may_leave = False
+        """Whether the master knows of the interruption, and has no run."""
+        self._master_time = -math.inf
+        """The time of the master's latest reply. Its earlier spawn messages have arrived too."""
         self._run_id: str | None = None
         """The ID of the master's latest run. `_run` is created for it when this worker gets a user."""
         self._run: Run | None = None
         self._phase = self._completed = Phase.LOAD
         self._executing: gevent.Greenlet | None = None
         self._unsent: list[Write] = []
+        environment.reset_stats = False  # the master decides when
         runner.register_message(SYNC, self._on_reply)
         runner.greenlet.spawn(self._sync_forever)
 
@@ -76,7 +82,7 @@ class Worker:
                 return None
             self._run = self._scenario(self._environment, target, self._clock)
             self._run.share_write = self._unsent.append
-            gevent.spawn(self._run.measure_saturation)
+            gevent.spawn(self._run.monitor)
         return self._run
 
     def _target(self) -> Target:
@@ -92,7 +98,7 @@ class Worker:
         """Asks the master to end the run, and waits for that. Locust would move the users of a worker that left
         earlier."""
         self._is_interrupted = True
-        while self._master_has_run and not self._is_master_lost:
+        while not self._may_leave and not self._is_master_lost:
             gevent.sleep(POLL_S)
         self.end()
 
@@ -159,12 +165,16 @@ class Worker:
 
     def _sync(self) -> None:
         writes, self._unsent[:] = self._unsent[:], []
+        run = self._run
+        has_starting_users = self._runner.spawning_greenlet or (run is not None and run.starting_users)
         state = {
             "run_id": self._run_id,
-            "has_users": self._run is not None,
+            "has_users": run is not None,
             "completed": int(self._completed),
             "writes": writes,
-            "saturation": 0.0 if self._run is None else self._run.saturation.fraction,
+            "ready_at": -math.inf if has_starting_users else self._master_time,
+            "usage": list(Usage() if run is None else run.usage()),
+            "succeeded_rows": [] if run is None else list(run.reporter.succeeded_rows),
             "is_interrupted": self._is_interrupted,
         }
         self._runner.send_message(SYNC, state | {"sent_at": self._clock.local_now()})
@@ -177,14 +187,17 @@ class Worker:
         self._replied.set()
         if self._samples >= _FIRST_SAMPLES:
             self._clock_ready.set()
-        self._master_has_run = data["run_id"] is not None
-        if not self._master_has_run:
+        self._master_time = data["master_time"]
+        self._may_leave = data["is_leaving"] and data["run_id"] is None
+        if data["run_id"] is None:
             return
         self._switch_to(data["run_id"])
         if data["scenario"] != self._scenario.spec.name and self._phase is Phase.LOAD and self._options_arrived:
             self._withdraw(f"it runs {self._scenario.spec.name}, and the master runs {data['scenario']}")
         if self._run is not None:
             self._run.is_interrupted |= data["is_interrupted"]
+            if data["warm_up_ends_at"] != self._run.warm_up_ends_at:
+                self._run.end_warm_up(data["warm_up_ends_at"])
             for write in data["writes"]:
                 self._run.on_write(*write)
         self._enter(Phase(data["phase"]))

@@ -24,7 +24,6 @@ from kvorum.locust.scenario import Scenario, ScenarioUser, range_end
 from kvorum.locust.settings import Target
 from kvorum.locust.streams import Watch, WatchStream
 from kvorum.locust.timing import SharedClock
-from kvorum.locust.user import pace
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.rpc_pb2 import PutRequest, RangeRequest
 
@@ -142,7 +141,9 @@ class Noisy(ScenarioUser):
     def __init__(self, environment: Environment) -> None:
         super().__init__(environment)
         self.calls.rejection = Code.RESOURCE_EXHAUSTED
-        self._pace = pace(self.load.options.noise_rate)
+
+    def _requested_rate(self) -> float:
+        return float(self._run.options.noise_rate)
 
     def _connect(self, run: Run) -> ReportingClient:
         assert isinstance(run, Tenants)

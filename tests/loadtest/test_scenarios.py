@@ -81,7 +81,7 @@ class LocustResult(NamedTuple):
 def start_locust(scenario: Path, host: str, results_path: Path, options: Sequence[str]) -> subprocess.Popen[str]:
     command = [sys.executable, "-m", "locust", "-f", str(scenario), "--host", host, "--figures", str(results_path)]
     return subprocess.Popen(
-        [*command, *USERS, *options],
+        [*command, *USERS, "--min-rate=0", *options],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

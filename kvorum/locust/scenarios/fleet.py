@@ -18,14 +18,13 @@ from locust.env import Environment
 from kvorum.locust.catalog import FLEET
 from kvorum.locust.checks import LeaseCheck, ViolationKind
 from kvorum.locust.hooks import define
-from kvorum.locust.scenario import Scenario, ScenarioUser, filler, range_end
+from kvorum.locust.scenario import Scenario, ScenarioUser, WatchingUser, filler, range_end
 from kvorum.locust.settings import Target
 from kvorum.locust.streams import KeepAliveStream, WatchStream
 from kvorum.locust.timing import SharedClock
 from kvorum.pb.rpc_pb2 import PutRequest
 
 _CONFIG: Final = b"config/"
-_JOIN_RETRY_S: Final = 1.0
 
 
 class Fleet(Scenario):
@@ -59,7 +58,7 @@ class Writer(ScenarioUser):
         self.calls.put(PutRequest(key=key, value=filler(options.value_size)), group=_CONFIG)
 
 
-class Agent(ScenarioUser):
+class Agent(WatchingUser):
     load: Fleet
 
     def __init__(self, environment: Environment) -> None:
@@ -68,9 +67,6 @@ class Agent(ScenarioUser):
         self._keep_alives: KeepAliveStream | None = None
         self._lease_id = 0
         self._renew_interval_s = self._renew_at_s = 0.0
-
-    def wait_time(self) -> float:
-        return _JOIN_RETRY_S
 
     @task
     def serve(self) -> None:

@@ -21,7 +21,7 @@ from locust.env import Environment
 from kvorum.locust.catalog import KUBERNETES_MIX
 from kvorum.locust.checks import ViolationKind, WatchCheck
 from kvorum.locust.hooks import define
-from kvorum.locust.scenario import Scenario, ScenarioUser, filler, range_end
+from kvorum.locust.scenario import Scenario, ScenarioUser, WatchingUser, filler, range_end
 from kvorum.locust.streams import WatchStream
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse
@@ -43,7 +43,7 @@ class ControlPlane(Scenario):
         return filler(self.options.object_size)
 
 
-class Informer(ScenarioUser):
+class Informer(WatchingUser):
     """A user that lists and watches all objects of each kind, and requests watch progress."""
 
     load: ControlPlane

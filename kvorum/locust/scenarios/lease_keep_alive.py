@@ -7,7 +7,6 @@ key. The remaining leases are revoked at the end.
 """
 
 import random
-import time
 from collections import deque
 
 from locust import task
@@ -36,18 +35,16 @@ class Holder(ScenarioUser):
         self._check = LeaseCheck(self._prefix.decode())
         self._leases: deque[int] = deque()  # in renewal order
         self._keep_alives: KeepAliveStream | None = None
-        self._renewed_at = 0.0
 
-    def wait_time(self) -> float:
-        options = self.load.options
+    def _requested_rate(self) -> float:
+        options = self._run.options
         interval_s: float = options.interval or options.ttl / 3
-        due_at = self._renewed_at + interval_s / int(options.leases)
-        return max(0.0, due_at - time.monotonic(), super().wait_time())
+        rates = (options.leases / interval_s if interval_s else 0.0, super()._requested_rate())
+        return min((rate for rate in rates if rate), default=0.0)
 
     @task
     def renew(self) -> None:
         """Renews the next lease, or occasionally replaces it."""
-        self._renewed_at = time.monotonic()
         while len(self._leases) < self.load.options.leases:
             self._grant()
         lease_id = self._leases.popleft()

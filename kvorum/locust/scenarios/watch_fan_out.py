@@ -12,7 +12,7 @@ from locust.env import Environment
 
 from kvorum.locust.catalog import WATCH_FAN_OUT
 from kvorum.locust.hooks import define
-from kvorum.locust.scenario import Scenario, ScenarioUser, filler, range_end
+from kvorum.locust.scenario import Scenario, ScenarioUser, WatchingUser, filler, range_end
 from kvorum.locust.settings import Target
 from kvorum.locust.streams import WatchStream
 from kvorum.locust.timing import SharedClock
@@ -45,7 +45,7 @@ class Writer(ScenarioUser):
         self.calls.put(PutRequest(key=key, value=filler(options.value_size)), group=_ALL)
 
 
-class Watcher(ScenarioUser):
+class Watcher(WatchingUser):
     """Lists the range, and then watches from that revision."""
 
     _stream: WatchStream | None = None

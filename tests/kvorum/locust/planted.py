@@ -8,6 +8,7 @@ import atexit
 import json
 import os
 import runpy
+import signal
 import sys
 import time
 
@@ -168,6 +169,20 @@ def delay_first_sync_on_second_worker():
                 sync(worker)
 
             Worker._sync = delayed
+
+
+def terminate_before_first_sync():
+    """Each worker gets SIGTERM when its users have started, before any reply of the master has named the run."""
+    on_reply, held_until = Worker._on_reply, []
+
+    def delayed(worker, msg, **arguments):
+        if msg.data["run_id"] is not None and not held_until:
+            held_until.append(time.monotonic() + 1)
+            gevent.spawn_later(0.3, os.kill, os.getpid(), signal.SIGTERM)
+        if not held_until or time.monotonic() > held_until[0]:
+            on_reply(worker, msg, **arguments)
+
+    Worker._on_reply = delayed
 
 
 def log_messages():

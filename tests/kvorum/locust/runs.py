@@ -14,6 +14,20 @@ from loadtest.harness.replicas import tool_path
 TIMEOUT_S = 120.0
 PLANTED = Path(__file__).with_name("planted.py")
 EXAMPLE = Path(__file__).parents[3] / "docs" / "examples" / "locustfile.py"
+OWN_KEYS = [b"loadtest/mine", b"other"]
+
+
+@contextlib.contextmanager
+def unchanged(db):
+    """Checks that the block leaves a user's keys, lease and history as they were, and nothing of its own."""
+    lease = db.grant_lease(3600)
+    first = min(db.put(key, "mine", lease=lease).revision for key in OWN_KEYS)
+    before = db.range(prefix="").items
+    yield
+    assert db.range(prefix="").items == before
+    assert db.leases() == (lease,)
+    assert db.get(OWN_KEYS[0], revision=first).value == b"mine"
+    db.revoke_lease(lease)
 
 
 class LoadTest:
@@ -47,12 +61,16 @@ class LoadTest:
         assert "Traceback" not in self.output, self.output
 
     @property
+    def figures(self):
+        return json.loads((self.folder / "results.json").read_text())
+
+    @property
     def rows(self):
-        return {row["name"]: row for row in json.loads((self.folder / "results.json").read_text())["operations"]}
+        return {row["name"]: row for row in self.figures["operations"]}
 
     @property
     def errors(self):
-        return "\n".join(error["error"] for error in json.loads((self.folder / "results.json").read_text())["errors"])
+        return "\n".join(error["error"] for error in self.figures["errors"])
 
 
 @contextlib.contextmanager
@@ -73,4 +91,6 @@ def running(folder, scenario, *options, until=(), faults=(), quits=True):
     stages = [until] if isinstance(until, dict) else until
     config = {"locustfile": str(locustfile), "stages": stages, "faults": faults, "quits": quits}
     defaults = [] if "--worker" in options else ["--users=4", "--duration=1h", "--figures=results.json"]
+    if defaults:
+        defaults.append("--min-rate=0")  # a busy machine must not fail the run
     return command(folder, str(PLANTED), *defaults, *options, environment={"PLANTED": json.dumps(config)})

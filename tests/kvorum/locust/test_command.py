@@ -69,6 +69,13 @@ def test_unknown_options_are_passed_to_locust_in_order(locust_start):
     assert {"--host=a:1", "--users=7", "--run-time=60s", f"--prefix={catalog.DEFAULT_PREFIX}"} <= set(arguments)
 
 
+@pytest.mark.parametrize("option", ["-f a.py,b.py", "-fa.py --locustfile b.py", "--locustfile=a.py -f=b.py"])
+def test_further_locustfiles_are_added_to_the_scenario(option, locust_start):
+    arguments, _ = locust_start(f"loadtest fleet --keys 3 {option} --figures x -r 2")
+    assert arguments[arguments.index("-f") + 1].endswith("fleet.py,a.py,b.py")
+    assert arguments[-6:] == ["--keys", "3", "--figures", "x", "-r", "2"]
+
+
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -139,6 +146,7 @@ def test_credentials_reach_locust_only_in_the_environment(locust_start, monkeypa
         ("nothing", 'unknown scenario "nothing"'),
         ("missing.py", "missing.py: no such file"),
         ("--processes 2 fleet", "the scenario must come before --processes"),
+        ("fleet -f", "expected one argument"),
         ("fleet --prefix=", "--prefix must not be empty"),
         ("fleet --users=0", "--users must be at least 1"),
         ("fleet --duration=500ms", "whole number of seconds"),

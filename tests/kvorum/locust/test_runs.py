@@ -18,32 +18,11 @@ from loadtest.harness.launcher import Kind, Port, wait_until
 from loadtest.harness.processes import is_alive
 from loadtest.harness.replicas import tool_path
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
-from tests.kvorum.locust.runs import EXAMPLE, TIMEOUT_S, command, running
+from tests.kvorum.locust.runs import EXAMPLE, OWN_KEYS, TIMEOUT_S, command, running, unchanged
 from tests.servers import start_gateway, start_kvorum
 from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.real_exec]
-
-OWN_KEYS = [b"loadtest/mine", b"other"]
-
-
-@contextlib.contextmanager
-def unchanged(db):
-    """Checks that the block leaves a user's keys, lease and history as they were, and nothing of its own."""
-    lease = db.grant_lease(3600)
-    first = min(db.put(key, "mine", lease=lease).revision for key in OWN_KEYS)
-    before = db.range(prefix="").items
-    yield
-    assert db.range(prefix="").items == before
-    assert db.leases() == (lease,)
-    assert db.get(OWN_KEYS[0], revision=first).value == b"mine"
-    db.revoke_lease(lease)
-
-
-@pytest.fixture
-def endpoints(kvorum_server):
-    with Client(kvorum_server.address, timeout=DEADLINE_S) as db, unchanged(db):
-        yield f"--endpoints={kvorum_server.address}"
 
 
 @pytest.mark.full
@@ -275,6 +254,7 @@ def test_fleet_passes_against_etcd(etcd_server, tmp_path):
 
 
 VIOLATING_USER = """
+import time
 from locust import task
 from kvorum.locust import User
 
@@ -286,7 +266,7 @@ class Violating(User):
     @task
     def read(self):
         self.client.get("key")
-        if self.environment.runner.state == "running":
+        if self.environment.runner.state == "running" and time.perf_counter() > self._run.reporter.measure_from:
             self.environment.stats.log_request("user", "Spawned", 0, 0)
 """
 

@@ -17,7 +17,7 @@ from kvorum.base.runtime.utf8 import UTF8_MODE
 from kvorum.ctl.commands import GLOBAL_FLAGS
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import PREFIXES, env_variable, format_flag_value
-from kvorum.ctl.subcommands.load.locust_config import configured_options, is_enabled
+from kvorum.ctl.subcommands.load.locust_config import configured_options, is_enabled, split_locustfiles
 from kvorum.locust import catalog
 
 _MAX_SPAWN_RATE: Final = 100
@@ -52,13 +52,15 @@ def loadtest(invocation: Invocation) -> int:
         raise CommandFailed(catalog.MISSING_EXTRA)
     session = Session(invocation)
     session.check_format()
+    other_files, options = split_locustfiles(options)
+    files = ",".join([str(locustfile), *other_files])
     configured = configured_options(options)
     if is_enabled(configured, "worker"):
         defaults = ["--worker", *_worker_options(session)]
     else:
         defaults = _run_options(session, locustfile.stem, configured)
     # -P: a file such as locust.py in the working directory must not replace the package.
-    command = [sys.executable, *UTF8_MODE, "-P", "-m", "locust", "-f", str(locustfile), *defaults, *options]
+    command = [sys.executable, *UTF8_MODE, "-P", "-m", "locust", "-f", files, *defaults, *options]
     environment = _environment(session)
     sys.stdout.flush()
     if os.name == "posix":  # on Windows, exec would return to the shell at once

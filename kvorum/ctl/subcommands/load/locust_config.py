@@ -3,6 +3,7 @@
 It uses locust's parser library, but not locust, whose import takes a second and patches the process for gevent.
 """
 
+import argparse
 import tomllib
 from typing import Any, Final, NoReturn, TextIO
 
@@ -61,6 +62,17 @@ def configured_options(arguments: list[str]) -> dict[str, str]:
         parser.add_argument(*names.split(), nargs="?", const="true", env_var=variable)
     values = vars(parser.parse_known_args(arguments)[0])
     return {name.replace("_", "-"): value for name, value in values.items() if value is not None}
+
+
+def split_locustfiles(arguments: list[str]) -> tuple[list[str], list[str]]:
+    """Returns the values of -f and --locustfile, and the other arguments. Locust would use only the last value."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
+    parser.add_argument("-f", "--locustfile", action="append", default=[])
+    try:
+        values, others = parser.parse_known_args(arguments)
+    except argparse.ArgumentError as error:
+        raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
+    return values.locustfile, others
 
 
 def is_enabled(options: dict[str, str], switch: str) -> bool:

@@ -1,0 +1,157 @@
+"""Whole runs whose verdict must match the load that they generated."""
+
+import contextlib
+import json
+import re
+import signal
+from urllib.parse import urlencode
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+
+from loadtest.harness.launcher import Port, wait_until
+from tests.kvorum.locust.runs import TIMEOUT_S, command, running
+
+pytestmark = [pytest.mark.live, pytest.mark.real_exec, pytest.mark.full]
+
+SLOW_CALLS = """
+import asyncio
+from kvorum.locust.client import ReportingCore
+from kvorum.client.layers.namespace import PrefixedCore
+
+call = PrefixedCore.call
+
+async def slow_call(core, *arguments, **options):
+    if isinstance(core, ReportingCore) and not core.run.reporter.is_muted:
+        core.count = getattr(core, "count", 0) + 1
+        await asyncio.sleep({delay})
+    return await call(core, *arguments, **options)
+
+PrefixedCore.call = slow_call
+"""
+
+
+@contextlib.contextmanager
+def run_with(code, folder, scenario, *options):
+    """Runs a scenario in a process that has executed `code`."""
+    (folder / "changed.py").write_text(f"from kvorum.locust.scenarios.{scenario} import *\n{code}")
+    with command(folder, "changed.py", "--figures=results.json", *options) as test:
+        yield test
+
+
+@pytest.mark.parametrize(
+    ("scenario", "options", "requested"),
+    [
+        ("watch_fan_out", ("--writers=2", "--user-rate=500", "--processes=2"), r"(1,0|9)\d\d"),
+        ("lease_keep_alive", ("--leases=1", "--interval=0.01", "--turnover=1"), r"[34]\d\d"),
+    ],
+)
+def test_large_shortfall_of_the_rate_fails_the_run(scenario, options, requested, endpoints, tmp_path):
+    options += (endpoints, "--users=4", "--duration=2s")
+    with run_with(SLOW_CALLS.format(delay=0.05), tmp_path, scenario, *options) as test:
+        test.expect_status(1)
+    assert re.search(rf"Rate: [\d.]+ of {requested} requested tasks per second", test.output), test.output
+    assert "--min-rate" in test.errors
+
+
+def test_run_that_starts_few_of_its_users_fails(endpoints, tmp_path):
+    options = ("--users=1000", "--spawn-rate=2", "--duration=1s", "--user-rate=5", "--keys=1")
+    with command(tmp_path, "mixed_kv", endpoints, *options) as test:
+        test.expect_status(1)
+    assert "of 1,000 users started" in test.output
+
+
+@pytest.mark.parametrize(
+    ("scenario", "options"), [("watch_fan_out", ("--watches=2",)), ("fleet", ("--processes=2", "--storm-interval=0"))]
+)
+def test_reset_stats_leaves_out_connections_and_first_lists(scenario, options, endpoints, tmp_path):
+    options += (endpoints, "--users=3", "--duration=2s", "--reset-stats", "--min-rate=0", "--user-rate=10")
+    with run_with(SLOW_CALLS.format(delay="0.6 * (core.count <= 3)"), tmp_path, scenario, *options) as test:
+        test.expect_status(0)
+    assert {name for name, row in test.rows.items() if row["count"]} == {"Put", "Watch event"}
+
+
+SLOW_SETUP = """
+import time
+from locust import events
+
+{}
+def prepare(*_, **__):
+    time.sleep(2)
+"""
+
+
+@pytest.mark.parametrize(
+    ("code", "options"),
+    [
+        (SLOW_SETUP.format("") + "FanOut.prepare = prepare", ()),
+        (SLOW_SETUP.format("@events.test_start.add_listener"), ()),
+        (SLOW_SETUP.format("") + "FanOut.prepare = prepare", ("--web", "--autostart", "--autoquit=0")),
+    ],
+    ids=["prepare", "test_start", "autostart"],
+)
+def test_duration_begins_after_the_initial_data(code, options, endpoints, tmp_path):
+    with Port() as port:
+        options += (endpoints, f"--web-port={port.number}", "--users=2", "--duration=1s", "--min-rate=0")
+        with run_with(code, tmp_path, "watch_fan_out", *options) as test:
+            test.expect_status(0)
+    assert test.rows["Put"]["count"] > 0
+
+
+def test_duration_from_the_web_form_begins_after_the_initial_data(endpoints, tmp_path):
+    code = SLOW_SETUP.format("") + "FanOut.prepare = prepare"
+    with contextlib.ExitStack() as stack:
+        port = stack.enter_context(Port()).number
+        options = (endpoints, "--web", f"--web-port={port}", "--min-rate=0")
+        test = stack.enter_context(run_with(code, tmp_path, "watch_fan_out", *options))
+
+        def request(path, **form):
+            url, body = f"http://127.0.0.1:{port}{path}", urlencode(form).encode() or None
+            with contextlib.suppress(OSError), build_opener(ProxyHandler({})).open(url, body, TIMEOUT_S) as response:
+                return json.load(response)
+
+        wait_until(lambda: request("/stats/requests"), "the web UI", TIMEOUT_S)
+        assert not request("/swarm", user_count=2, spawn_rate=2, run_time="soon")["success"]
+        assert request("/swarm", user_count=2, spawn_rate=2, run_time="1s")["success"]
+        wait_until(lambda: request("/stats/requests")["state"] == "stopped", "the end", TIMEOUT_S)
+        test.process.terminate()
+        test.expect_status(0)
+    assert test.rows["Put"]["count"] > 0
+
+
+def test_sigterm_to_a_worker_that_has_not_heard_of_the_run_interrupts_it(endpoints, tmp_path):
+    with contextlib.ExitStack() as stack:
+        port = stack.enter_context(Port()).number
+        options = ("--master", "--master-bind-host=127.0.0.1", f"--master-bind-port={port}", "--expect-workers=2")
+        master = stack.enter_context(
+            running(tmp_path / "master", "mixed_kv", endpoints, *options, "--user-rate=20", quits=False)
+        )
+        options = ("--worker", "--processes=2", f"--master-port={port}")
+        faults = ["terminate_before_first_sync"]
+        workers = stack.enter_context(running(tmp_path / "workers", "mixed_kv", *options, faults=faults))
+        master.expect_status(130)
+        workers.expect_status(0)
+
+
+SHAPE = """
+from locust import LoadTestShape
+
+class Shape(LoadTestShape):
+    def tick(self):
+        count = self.runner.stats.get("Watch event", "event").num_requests
+        if count:
+            print("the shape has", self.runner.user_count, "users", flush=True)
+        return None if count and {ends} else (3, 10)
+"""
+
+
+@pytest.mark.parametrize("status", [0, 130])
+def test_scenario_runs_with_a_shape(status, endpoints, tmp_path):
+    (tmp_path / "shape.py").write_text(SHAPE.format(ends=not status))
+    options = ("-f", "shape.py", "--duration=0", "--keys=3", "--min-rate=0")
+    with command(tmp_path, "watch_fan_out", endpoints, *options) as test:
+        wait_until(lambda: "shape has 3 users" in test.output or test.process.poll() is not None, "users", TIMEOUT_S)
+        if status:
+            test.process.send_signal(signal.SIGINT)
+        test.expect_status(status)
+    assert "the shape has 3 users" in test.output
