@@ -125,6 +125,8 @@ def test_etcds_snapshot_keeps_its_users_and_revisions_without_peer_tls(tmp_path)
     with machines(tmp_path, secure=False) as cluster:
         launch(cluster)
         assert "pass --user=root" in restore(cluster, f"--from={snapshot}", 1)
+        errors = restore(cluster, f"--from={snapshot} --keep-revision --user=root:wrong", 1)
+        assert "The cluster has the source's data and users" in errors
         assert restore(cluster, f"--from={snapshot} --keep-revision --user=root:r")["revision"] == expected[1]
         for member in cluster.members:
             assert hash_kv(member.address, token(member.address, "root", "r"))[1:] == expected[1:]
@@ -152,6 +154,16 @@ def test_backup_is_restored_at_a_revision_and_seeds_a_standby(tmp_path):
             cluster.ctl(f"replica cutover --source={source.address} --freeze-timeout=30s")
             assert cluster.client.get("k", revision=revision).value == b"1"
             assert cluster.client.get("k").value == b"3"
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_member_with_old_data_and_no_quorum_is_not_taken_for_an_incomplete_restore(tmp_path, snapshot):
+    with machines(tmp_path, 2, secure=False) as cluster:
+        cluster.create()
+        cluster.members[1].kill()
+        errors = restore(cluster, f"--from={snapshot} --wait=0s --command-timeout=1s", 1)
+        assert "has data already, so nothing is restored" in errors
 
 
 def stage(cluster, snapshot, size_bytes=None):

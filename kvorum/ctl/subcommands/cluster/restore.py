@@ -77,6 +77,14 @@ class WaitingMembers:
                     log(f"Retrying: {reported}")
             await asyncio.sleep(POLL_S)
 
+    async def require_empty(self) -> None:
+        """Raises as `call` unless all members wait without data."""
+        try:
+            await self.call(RESTORE, RestoreRequest())
+        except ClusterRuns:
+            log("A member has data already, so nothing is restored. Checking whether that is from this source")
+            raise
+
     async def restore(self, snapshot: Snapshot, plan: RestorePlan) -> None:
         """Sends the snapshot to all members, and waits until they have restored it and created the cluster."""
         state = await self.call(RESTORE, RestoreRequest(plan=plan))
@@ -96,6 +104,7 @@ class WaitingMembers:
                 if state.received_bytes < plan.size_bytes:
                     raise CommandFailed("a member has lost the snapshot in a restart", hint=REPEAT)
                 progress.advance(state.restored_bytes - restored_bytes)
+        log("The cluster has the source's data and users. Waiting for its members to vote")
 
 
 @operator_command
@@ -109,7 +118,7 @@ async def restore(context: OperatorContext) -> None:
         source_id = sha256(source.identity() + bytes([flags["replica"], flags["keep-revision"]])).digest()
         is_new = False
         try:
-            await waiting.call(RESTORE, RestoreRequest())
+            await waiting.require_empty()
             async with source.open() as snapshot:
                 contents = snapshot.inspect(has_checksum=not flags["skip-hash-check"])
                 plan = _plan(context, snapshot, contents, source_id)
