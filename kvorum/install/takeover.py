@@ -56,7 +56,8 @@ def install(changes: Changes, request: Request, options: EtcdOptions) -> None:
     machine = changes.machine
     etcd = _read_record(changes)
     stage = _stage(machine, etcd) if etcd else Stage.ETCD_MAY_RUN
-    if stage is Stage.REPLACED:
+    if etcd and stage is Stage.REPLACED:
+        _check_no_rollback(machine, etcd)
         changes.notes.append("kvorum has replaced etcd on this machine already.")
         plan.install_role(changes, request)
         return
@@ -79,6 +80,16 @@ def install(changes: Changes, request: Request, options: EtcdOptions) -> None:
         f"Next: run this on etcd's other machines. Then run `. {own_files.ROOT_ENV}` and "
         "`kvorumctl cluster init --from-etcd` on one of them."
     )
+
+
+def _check_no_rollback(machine: Machine, etcd: Etcd) -> None:
+    """A rollback disables the member and deletes the fence, after which etcd has the current data."""
+    if machine.info(etcd.fence) is None and not machine.unit(MEMBER.unit).is_in_use:
+        raise CommandFailed(
+            f"{etcd.member_dir} has data from an earlier migration, which may lack etcd's later writes",
+            hint=f"If you have returned to etcd, move it and {MEMBER.settings_file} away on every machine. "
+            "Otherwise, omit --from-etcd.",
+        )
 
 
 def _check_request(changes: Changes, request: Request, etcd: Etcd | None) -> None:
