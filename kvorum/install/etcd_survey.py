@@ -27,7 +27,7 @@ from kvorum.errors import Code
 from kvorum.install import etcd_settings, etcd_unit, member_file
 from kvorum.install.interfaces import Etcd, EtcdOptions, EtcdPeer, EtcdSurvey, Values
 from kvorum.install.layout import MEMBER
-from kvorum.install.own_files import client_files
+from kvorum.install.own_files import client_files, verification_flags
 from kvorum.node import tls
 from kvorum.node.config import Config
 from kvorum.node.datadir import NEW_WAL_BYTES
@@ -37,13 +37,14 @@ from kvorum.node.join.waiting import JOIN_STATUS, JOIN_WITHDRAW, Call
 from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, RemoteMember, read_cluster_id, read_members
 from kvorum.node.start.remote_http import connection_to
 from kvorum.pb.join_pb2 import JoinStatus, JoinStatusRequest
-from kvorum.pb.rpc_pb2 import StatusRequest
+from kvorum.pb.rpc_pb2 import HashKVRequest, StatusRequest
 
 PEER_WAIT_S: Final = 20.0
 """Another machine's ports are closed between the stop of its etcd and the start of its member."""
 
 _HTTP_ERRORS: Final = (OSError, ValueError, HTTPException)
 _NEEDS_LOGIN: Final = (Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
+_LACKS_QUORUM: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 
 
 def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
@@ -60,7 +61,12 @@ def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
         urls = values["initial-advertise-peer-urls"]
         config = _config({"join": urls, "advertise-client-urls": "http://localhost:2379", **values, **given})
         obstacles += _certificate_obstacles(config, client)
-        cluster_id, members = _own_view(config)
+        client |= verification_flags(config)
+        cluster_id, members, version = _own_view(config)
+        if version < (3, 4):
+            obstacles.append(f"etcd has version {version[0]}.{version[1]}: upgrade it to 3.4 or later")
+        if version >= (3, 6):  # It has no v2 API, and ignores this setting.
+            values.pop("enable-v2", None)
         obstacles += etcd_settings.membership_obstacles(values["name"], members)
         for own in [member for member in members if member.name == values["name"]][:1]:
             settings = values | etcd_settings.membership_settings(own, members)
@@ -123,13 +129,15 @@ def _member_list(url: Url, context: ssl.SSLContext) -> tuple[int, Sequence[Remot
     return read_cluster_id(headers.get(CLUSTER_ID_HEADER, "")), read_members(body)
 
 
-def _own_view(config: Config) -> tuple[int, Sequence[RemoteMember]]:
-    """Returns etcd's cluster ID and members from its peer port, which needs no login."""
+def _own_view(config: Config) -> tuple[int, Sequence[RemoteMember], tuple[int, int]]:
+    """Returns etcd's cluster ID, members and minor version from its peer port, which needs no login."""
     errors = []
     for url in dict.fromkeys((*config.initial_advertise_peer_urls, *config.listen_peer_urls)):
         try:
-            return _member_list(url, _peer_context(config))
-        except _HTTP_ERRORS as error:
+            context = _peer_context(config)
+            major, minor, *_ = orjson.loads(_get(url, context, "/version")[1])["etcdserver"].split(".")
+            return *_member_list(url, context), (int(major), int(minor))
+        except (*_HTTP_ERRORS, KeyError) as error:
             errors.append(f"{url}: {error}")
     raise CommandFailed(f"cannot list etcd's members: {'; '.join(errors)}")
 
@@ -157,25 +165,42 @@ def _handshake_error(url: str, context: ssl.SSLContext) -> str:
 
 def _client_obstacles(url: str, client: Values) -> Iterator[str]:
     """Calls etcd as kvorumctl will call the member."""
-    variables = {f"KVORUMCTL_{name.upper()}": value for name, value in {**client, "endpoints": url}.items()}
+    flags = {**client, "endpoints": url}
+    variables = {f"KVORUMCTL_{name.upper().replace('-', '_')}": value for name, value in flags.items()}
     session = Session(parse_command_line(ROOT, ["cluster", "status"]), environ={**os.environ, **variables})
     try:
-        with create_client(Client, {**session.client_kwargs, "user": None, "password": None}) as connection:
+        with create_client(Client, session.client_kwargs) as connection:
             status = connection.call(api.STATUS, StatusRequest())
+            _require_root_role(connection)
     except EtcdError as error:
-        if error.code not in _NEEDS_LOGIN:
+        if error.code in _NEEDS_LOGIN or error.message.startswith("auth: "):  # etcd may send these without a code.
+            yield (
+                f"etcd has authentication, and kvorumctl needs the root role ({error.message}): give it to the user "
+                "that --cert names, or export ETCDCTL_USER=root:PASSWORD"
+            )
+        elif not (session.user and error.code in _LACKS_QUORUM):  # Only a login needs one.
             yield f"kvorumctl cannot call {url} ({error.message}): check --cacert, --cert and --key"
         return
-    if status.version.startswith(("3.0.", "3.1.", "3.2.", "3.3.")):
-        yield f"etcd has version {status.version}: upgrade it to 3.4 or later"
     if any("CORRUPT" in error for error in status.errors):
         yield "etcd has a CORRUPT alarm, so the most recent member may have wrong data: repair etcd first"
+
+
+def _require_root_role(connection: Client) -> None:
+    """Raises EtcdError. etcd checks that role for a hash without a quorum, and hashes nothing for a future revision."""
+    try:
+        connection.call(api.HASH_KV, HashKVRequest(revision=1 << 62))
+    except EtcdError as error:
+        if "future revision" not in error.message:
+            raise
 
 
 def _v2_obstacles(urls: str, client: Values) -> Iterator[str]:
     advice = "copy them as the manual's page on the v2 API says, or drop them, and add --leave-behind"
     files = {"ca": client.get("cacert"), "certificate": client.get("cert"), "key": client.get("key")}
-    context = wire_tls.client_context(ca=files["ca"], certificate=files["certificate"], key=files["key"])
+    verifies = "insecure-skip-tls-verify" not in client
+    context = wire_tls.client_context(
+        ca=files["ca"], certificate=files["certificate"], key=files["key"], verify=verifies
+    )
     context.set_alpn_protocols(["http/1.1"])
     try:
         root = orjson.loads(_get(parse_url(urls.partition(",")[0]), context, "/v2/keys")[1])["node"]

@@ -73,6 +73,11 @@ def client_files(client: Values, values: Values) -> dict[str, str]:
     return {**default, **client}
 
 
+def verification_flags(config: Config) -> dict[str, str]:
+    """With --auto-tls, no CA has signed the members' certificates, so no client can verify them."""
+    return {"insecure-skip-tls-verify": "true"} if config.auto_tls else {}
+
+
 def follow(changes: Changes, given: Values, client: Values, user: str) -> dict[str, str]:
     """Copies the given files, and returns the member's settings for them."""
     sources = read_sources(changes)
@@ -93,7 +98,9 @@ def write_environments(changes: Changes, config: Config) -> None:
         return
     flags = {name: f"{DIRECTORY}/{name}" for name in read_sources(changes) if name in CLIENT_FLAGS}
     flags["endpoints"] = ",".join(map(str, config.advertise_client_urls))
-    lines = [env_file.edit("", {f"ETCDCTL_{name.upper()}": value}) for name, value in sorted(flags.items())]
+    flags |= verification_flags(config)
+    variables = {f"ETCDCTL_{name.upper().replace('-', '_')}": value for name, value in flags.items()}
+    lines = [env_file.edit("", {name: value}) for name, value in sorted(variables.items())]
     if changes.machine.info(ROOT_CREDENTIALS) is None:
         changes.add(MakeDirectory(ROOT_CREDENTIALS, "root"))
     changes.generate(ROOT_ENV, "".join(f"export {line}" for line in lines), "root")

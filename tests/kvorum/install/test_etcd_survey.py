@@ -7,8 +7,14 @@ import pytest
 
 from kvorum.install import etcd_survey, etcd_unit, member_file
 from kvorum.install.interfaces import EtcdOptions
+from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start_etcd
 from tests.waiting import DEADLINE_S
+
+
+def put_in_unit(monkeypatch, server):
+    monkeypatch.setattr(etcd_unit, "unit_pids", lambda _unit: [os.getpid(), server.pid])
+    monkeypatch.setattr(etcd_unit, "unit_properties", lambda _unit, _names: {})
 
 
 def test_other_process_is_not_taken_for_etcd():
@@ -19,8 +25,7 @@ def test_other_process_is_not_taken_for_etcd():
 @pytest.mark.full
 def test_v2_keys_and_a_data_directory_inside_etcds_are_obstacles(monkeypatch, tmp_path):
     with start_etcd({"enable-v2": "true", "wal-dir": str(tmp_path / "wal")}) as server:
-        monkeypatch.setattr(etcd_unit, "unit_pids", lambda _unit: [os.getpid(), server.pid])
-        monkeypatch.setattr(etcd_unit, "unit_properties", lambda _unit, _names: {})
+        put_in_unit(monkeypatch, server)
         given = {"data-dir": str(tmp_path / "kvorum")}
         etcd, obstacles, _ = etcd_survey.survey(EtcdOptions(), given, {})
         assert (obstacles, etcd.data_dir, etcd.wal_dir) == ([], str(server.data_dir), str(tmp_path / "wal"))
@@ -32,3 +37,32 @@ def test_v2_keys_and_a_data_directory_inside_etcds_are_obstacles(monkeypatch, tm
         inside, v2 = etcd_survey.survey(EtcdOptions(), {"data-dir": f"{server.data_dir}/new"}, {}).obstacles
         assert "must be outside" in inside and "has v2 keys" in v2
         assert not etcd_survey.survey(EtcdOptions(leaves_v2_behind=True), given, {}).obstacles
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_operator_without_the_root_role_is_an_obstacle(monkeypatch, tmp_path):
+    with start_etcd() as server:
+        put_in_unit(monkeypatch, server)
+        for line in ("user add root:secret", "user add app:pw", "auth enable"):
+            assert ctl(server, line).status == 0
+        for user, is_obstacle in (("", True), ("app:pw", True), ("root:wrong", True), ("root:secret", False)):
+            monkeypatch.setenv("ETCDCTL_USER", user)
+            obstacles = etcd_survey.survey(EtcdOptions(), {"data-dir": str(tmp_path)}, {}).obstacles
+            assert ["root role" in obstacle for obstacle in obstacles] == [True] * is_obstacle, obstacles
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_v2_api_stays_off_if_etcd_ignores_its_variable(monkeypatch, tmp_path):
+    with start_etcd({"enable-v2": "true"}) as server:
+        put_in_unit(monkeypatch, server)
+        given = {"data-dir": str(tmp_path)}
+        assert etcd_survey.survey(EtcdOptions(), given, {}).etcd.settings["enable-v2"] == "true"
+        get = etcd_survey._get
+
+        def get_from_newer_etcd(url, context, path):
+            return (None, b'{"etcdserver": "3.6.0"}') if path == "/version" else get(url, context, path)
+
+        monkeypatch.setattr(etcd_survey, "_get", get_from_newer_etcd)
+        assert "enable-v2" not in etcd_survey.survey(EtcdOptions(), given, {}).etcd.settings

@@ -197,3 +197,29 @@ def test_renewal_copies_only_complete_pairs_and_outlives_the_originals():
     machine.apply(steps.DeleteTree("/etc/etcd"))
     assert "is missing" in machine.run(renewal.renew).notes[0]
     assert (machine.text(copy), machine.files[copy].owner) == (new_key, "kvorum")
+
+
+@pytest.mark.parametrize("etcd_runs", [True, False])
+def test_after_a_rollback_the_old_data_is_not_served_and_etcd_can_be_replaced_again(etcd_runs):
+    machine = waiting()
+    machine.commit()
+    del machine.files[ETCD.fence]
+    machine.plan(take_over)  # The operator may have deleted etcd's unit.
+    FakeMachine.apply(machine, steps.Systemctl(f"disable --now {MEMBER.unit}"))
+    if etcd_runs:
+        machine.running[ETCD.unit] = ()
+    with pytest.raises(CommandFailed, match="may lack etcd's later writes"):
+        machine.plan(take_over)
+
+    machine.running[ETCD.unit] = ()
+    machine.apply(steps.Remove(MEMBER.settings_file))
+    machine.apply(steps.DeleteTree("/var/lib/kvorum"))
+    machine.run(take_over)
+    assert machine.running.keys() == {MEMBER.unit} and f"{COPY}/summary" in machine.files
+
+
+def test_kvorumctl_does_not_verify_a_generated_certificate():
+    machine = EtcdMachine()
+    machine.run(take_over, {"auto-tls": "true", "cert-file": "", "key-file": ""})
+    assert "export ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true" in machine.text(own_files.ROOT_ENV)
+    assert "SKIP_TLS_VERIFY" not in waiting().text(own_files.ROOT_ENV)

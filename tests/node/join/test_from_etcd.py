@@ -130,6 +130,8 @@ def test_etcds_users_keep_their_permissions(tmp_path):
             etcd.kill()
             copy_for(member, Etcd("etcd", process.data_dir, process.wal_dir, 7, 1, [1]), __file__)
         member.launch()
+        anonymous = commands.run(cluster.command(f"cluster init --from-etcd --wait={DEADLINE_S:.0f}s", member), 1)
+        assert "The cluster has been created" in anonymous.stderr
         output = cluster.ctl(f"--user=root:secret cluster init --from-etcd --wait={DEADLINE_S:.0f}s")
         assert "has replaced etcd" in output
         cluster.ctl("--user=app:pw put k v")

@@ -18,10 +18,12 @@ from kvorum.errors import Code
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest
 from kvorum.pb.operator_pb2 import DescribeRequest, RestoreRecord
 from kvorum.pb.rpc_pb2 import AlarmType
+from kvorum.tools.source.interfaces import ReplicationError
 from kvorum.tools.source.operator_client import DESCRIBE, OperatorClient
 
 SOURCE_ID: Final = b"etcd"
 INSTALL_FIRST: Final = "Run `kvorum install member --from-etcd` on each of etcd's machines first."
+ONLY_UNCHECKED: Final = "The cluster has been created. To check it, repeat this command as a user with the root role."
 
 
 @operator_command
@@ -35,7 +37,10 @@ async def init_from_etcd(context: OperatorContext) -> None:
         await _convert(waiting, request)
     if not request.cluster_id:
         await _reject_etcd(client)
-    members = await wait_for_members(context, SOURCE_ID, wait_s)
+    try:
+        members = await wait_for_members(context, SOURCE_ID, wait_s)
+    except ReplicationError as error:
+        raise CommandFailed(str(error), hint=ONLY_UNCHECKED if request.cluster_id else "") from None
     cluster = await OperatorClient(context.keyspaces.connection).peek()
     for alarm in cluster.alarms:
         log(f"Warning: the cluster has a {AlarmType.Name(alarm.alarm)} alarm. See `kvorumctl cluster status`.")
