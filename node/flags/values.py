@@ -55,8 +55,10 @@ def parse_strings(text: str) -> tuple[str, ...]:
 
 def size_hint(name: str, text: str) -> str:
     """Returns the end of an error message for a size with a unit where etcd's flag takes only a number, or ""."""
+    if not name.endswith("-bytes") or not text[-1:].isalpha():
+        return ""
     try:
-        return f"; give the number of bytes, {parse_size(text)}" if name.endswith("-bytes") else ""
+        return f"; give the number of bytes, {parse_size(text)}"
     except ValueError:
         return ""
 

@@ -201,6 +201,16 @@ def test_renewal_follows_a_link_to_an_issued_directory_once(site):
     assert all(load(tls) != old for tls, old in zip(files, before, strict=True))
 
 
+def test_renewal_gives_no_key_for_a_certificate_that_was_copied_from_another_holder(site):
+    own, other = site.issue("agent", out="issued/agent"), site.issue("admin", out="elsewhere")
+    key = Path(own.key).read_bytes()
+    Path(own.certificate).write_bytes(Path(other.certificate).read_bytes())
+    status, _, errors = renew(site, "issued")
+    assert status == 1 and "does not belong to it" in errors and Path(own.key).read_bytes() == key
+    Path(own.key).unlink()
+    assert renew(site, "issued").status == 0
+
+
 def test_renewal_gives_no_access_that_a_certificate_has_lost_or_never_had(site):
     site.ctl("keyspace create gone")
     files = {name: site.issue(name, out=f"issued/{name}") for name in ("expired", "foreign", "valid")}
@@ -209,6 +219,7 @@ def test_renewal_gives_no_access_that_a_certificate_has_lost_or_never_had(site):
     for name, secret, age_s in ("expired", site.secret, 9 * DAY_S), ("foreign", ClusterSecret.create(time.time()), 0):
         pair = cluster_secret.issue(secret.client_cas, name, (), time.time() - age_s, 2 * DAY_S)
         Path(files[name].certificate).write_text(pair.certificate_pem)
+        Path(files[name].key).write_text(pair.key_pem)
 
     status, output, errors = renew(site, "issued", "--dropped-ca")
     assert status == 1 and "Renewed 1 of 4" in output

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.cli.flags import ParsedFlags
@@ -134,11 +134,28 @@ def _obstacle(issued: Issued, secret: ClusterSecret, revocations: Revocations, f
             return "it is not from this secret"
         if not flags["dropped-ca"]:
             return "the secret no longer has its CA. If it was issued for this cluster, add --dropped-ca"
+    if not _has_own_key_or_none(issued):
+        return "its key file does not belong to it. If the certificate is the right one, delete that file"
     if issued.tenant and issued.tenant not in revocations.tenants:
         return f'this cluster does not serve its keyspace "{escape(issued.tenant.keyspace.encode())}"'
     if certificate.not_valid_after_utc.timestamp() < time.time() and not flags["expired"]:
         return "it has expired, and the cluster forgets such revocations. If it was never revoked, add --expired"
     return ""
+
+
+def _has_own_key_or_none(issued: Issued) -> bool:
+    """Returns whether the key file matches the certificate, or is missing.
+
+    A new key keeps the owner of the old one. Without this check, anyone who may write to an issued directory could put
+    another's public certificate there, and get a key for it.
+    """
+    try:
+        key = load_pem_private_key(issued.path.with_suffix(".key").read_bytes(), None)
+    except FileNotFoundError:
+        return True
+    except (OSError, ValueError, TypeError):
+        return False
+    return key.public_key() == issued.certificate.public_key()
 
 
 def _has_signed(ca: KeyPair, certificate: x509.Certificate) -> bool:

@@ -115,7 +115,7 @@ def test_full_tenant_is_a_notice_and_alarms_and_a_retired_cluster_are_problems()
         operator.wait_until_well()
         for alarm in (rpc.NOSPACE, rpc.CORRUPT):
             db.call(api.ALARM, rpc.AlarmRequest(action="ACTIVATE", memberID=db.members()[0].id, alarm=alarm))
-            for line in operator.advice("alarm"):
+            for line in operator.advice("alarm", SIZE="3GiB"):
                 operator.run(line)
             operator.wait_until_well()
         operator.run("replica retire --yes")
@@ -130,7 +130,7 @@ def test_keyspace_without_a_proxy_is_a_notice_in_a_cluster_with_a_secret(tmp_pat
         operator = Operator(cluster.members[0], cluster.tls_flags)
         operator.run("keyspace create alpha")
         operator.advice("no_proxy")
-        assert re.search(r"expires in 36\d\d days.*no proxy reports", operator.run("cluster status"), re.DOTALL)
+        assert re.search(r"expires in 36[45] days.*no proxy reports", operator.run("cluster status"), re.DOTALL)
 
 
 @pytest.mark.full
