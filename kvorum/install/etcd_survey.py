@@ -44,7 +44,6 @@ PEER_WAIT_S: Final = 20.0
 
 _HTTP_ERRORS: Final = (OSError, ValueError, HTTPException)
 _NEEDS_LOGIN: Final = (Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
-_LACKS_QUORUM: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED)
 
 
 def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
@@ -169,29 +168,36 @@ def _client_obstacles(url: str, client: Values) -> Iterator[str]:
     variables = {f"KVORUMCTL_{name.upper().replace('-', '_')}": value for name, value in flags.items()}
     session = Session(parse_command_line(ROOT, ["cluster", "status"]), environ={**os.environ, **variables})
     try:
-        with create_client(Client, session.client_kwargs) as connection:
-            status = connection.call(api.STATUS, StatusRequest())
-            _require_root_role(connection)
+        with create_client(Client, {**session.client_kwargs, "user": None, "password": None}) as connection:
+            connection.call(api.STATUS, StatusRequest())
     except EtcdError as error:
-        if error.code in _NEEDS_LOGIN or error.message.startswith("auth: "):  # etcd may send these without a code.
+        if not _is_denial(error):
+            yield f"kvorumctl cannot call {url} ({error.message}): check --cacert, --cert and --key"
+            return
+    yield from _operator_obstacles(session)
+
+
+def _operator_obstacles(session: Session) -> Iterator[str]:
+    """etcd checks the root role for a hash, and hashes nothing for a future revision.
+
+    Other errors than a denial are expected: that revision causes one, and so does a login on the last running member.
+    """
+    try:
+        with create_client(Client, session.client_kwargs) as connection:
+            if any("CORRUPT" in error for error in connection.call(api.STATUS, StatusRequest()).errors):
+                yield "etcd has a CORRUPT alarm, so the most recent member may have wrong data: repair etcd first"
+            connection.call(api.HASH_KV, HashKVRequest(revision=1 << 62))
+    except EtcdError as error:
+        if _is_denial(error):
             yield (
                 f"etcd has authentication, and kvorumctl needs the root role ({error.message}): give it to the user "
                 "that --cert names, or export ETCDCTL_USER=root:PASSWORD"
             )
-        elif not (session.user and error.code in _LACKS_QUORUM):  # Only a login needs one.
-            yield f"kvorumctl cannot call {url} ({error.message}): check --cacert, --cert and --key"
-        return
-    if any("CORRUPT" in error for error in status.errors):
-        yield "etcd has a CORRUPT alarm, so the most recent member may have wrong data: repair etcd first"
 
 
-def _require_root_role(connection: Client) -> None:
-    """Raises EtcdError. etcd checks that role for a hash without a quorum, and hashes nothing for a future revision."""
-    try:
-        connection.call(api.HASH_KV, HashKVRequest(revision=1 << 62))
-    except EtcdError as error:
-        if "future revision" not in error.message:
-            raise
+def _is_denial(error: EtcdError) -> bool:
+    """In etcd 3.4 and 3.5.1, the maintenance service sends its denials without a code."""
+    return error.code in _NEEDS_LOGIN or error.message.startswith("auth: ")
 
 
 def _v2_obstacles(urls: str, client: Values) -> Iterator[str]:

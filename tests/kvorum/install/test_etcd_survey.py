@@ -8,7 +8,7 @@ import pytest
 from kvorum.install import etcd_survey, etcd_unit, member_file
 from kvorum.install.interfaces import EtcdOptions
 from tests.kvorum.ctl.in_process import ctl
-from tests.servers import start_etcd
+from tests.servers import start_etcd, start_etcd_cluster
 from tests.waiting import DEADLINE_S
 
 
@@ -66,3 +66,17 @@ def test_v2_api_stays_off_if_etcd_ignores_its_variable(monkeypatch, tmp_path):
 
         monkeypatch.setattr(etcd_survey, "_get", get_from_newer_etcd)
         assert "enable-v2" not in etcd_survey.survey(EtcdOptions(), given, {}).etcd.settings
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_last_etcd_needs_no_quorum_for_a_login(monkeypatch, tmp_path):
+    with start_etcd_cluster(2) as cluster:
+        last, other = cluster.members
+        for line in ("user add root:secret", "auth enable"):
+            assert ctl(last, line).status == 0
+        other.kill()
+        put_in_unit(monkeypatch, last)
+        monkeypatch.setattr(etcd_survey, "_handshake_error", lambda _url, _context: "")  # A member has its port.
+        monkeypatch.setenv("ETCDCTL_USER", "root:secret")
+        assert not etcd_survey.survey(EtcdOptions(), {"data-dir": str(tmp_path)}, {}).obstacles
