@@ -83,8 +83,8 @@ def install(changes: Changes, request: Request, options: EtcdOptions) -> None:
 
 
 def _check_no_rollback(machine: Machine, etcd: Etcd) -> None:
-    """A rollback disables the member and deletes the fence, after which etcd has the current data."""
-    if machine.info(etcd.fence) is None and not machine.unit(MEMBER.unit).is_in_use:
+    """A rollback stops the member and deletes the fence, after which etcd has the current data."""
+    if machine.info(etcd.fence) is None and not machine.unit(MEMBER.unit).is_running:
         raise CommandFailed(
             f"{etcd.member_dir} has data from an earlier migration, which may lack etcd's later writes",
             hint=f"If you have returned to etcd, move it and {MEMBER.settings_file} away on every machine. "

@@ -200,12 +200,16 @@ def test_renewal_copies_only_complete_pairs_and_outlives_the_originals():
 
 
 @pytest.mark.parametrize("etcd_runs", [True, False])
-def test_after_a_rollback_the_old_data_is_not_served_and_etcd_can_be_replaced_again(etcd_runs):
+@pytest.mark.parametrize("is_disabled", [True, False])
+def test_after_a_rollback_the_old_data_is_not_served_and_etcd_can_be_replaced_again(etcd_runs, is_disabled):
     machine = waiting()
     machine.commit()
     del machine.files[ETCD.fence]
     machine.plan(take_over)  # The operator may have deleted etcd's unit.
-    FakeMachine.apply(machine, steps.Systemctl(f"disable --now {MEMBER.unit}"))
+    if is_disabled:
+        FakeMachine.apply(machine, steps.Systemctl(f"disable --now {MEMBER.unit}"))
+    else:
+        del machine.running[MEMBER.unit]
     if etcd_runs:
         machine.running[ETCD.unit] = ()
     with pytest.raises(CommandFailed, match="may lack etcd's later writes"):
