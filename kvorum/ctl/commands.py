@@ -518,6 +518,8 @@ ROOT: Final = Command(
                 duration("duration", "Run time, in whole seconds; 0 means until Ctrl-C.", 10),
                 text("prefix", "Prefix of the temporary keys; each run appends a random ID.", "loadtest/"),
                 duration("max-p99", "Fail if the 99th percentile of a call's or event's latency exceeds this."),
+                switch("find-max", "Search for the highest number of users that passes, in steps of --duration."),
+                number("max-users", "Highest number of users that --find-max tries.", 10_000),
                 text("html", "File for locust's report; the default is loadtest-SCENARIO-TIME.html."),
                 switch("web", "Serve locust's web UI on localhost, and start runs from there."),
             ),

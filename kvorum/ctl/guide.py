@@ -57,7 +57,7 @@ EXAMPLES: Final = {
     "replica promote": "--force --dry-run",
     "replica retire": "--endpoints=10.0.1.10:2379",
     "migrate": "--source=http://10.0.1.10:2379 --into=v2 --dry-run",
-    "loadtest": "mixed_kv --users=50 --duration=1m --max-p99=100ms",
+    "loadtest": "watch_fan_out --find-max --max-p99=100ms",
     "benchmark put": "--total=10000 --clients=64",
     "benchmark range": "--total=10000 --consistency=s",
     "benchmark txn": "--total=10000 --value-size=3000",

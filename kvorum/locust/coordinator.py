@@ -6,7 +6,7 @@ complete in step: stop the users, wait for outstanding events, and revoke the le
 keys under the run's random prefix, also after a failure or signal, unless the access check has failed. It fails the run
 if a worker was lost, a required call never succeeded, --max-p99 was exceeded or --min-rate was missed.
 
-With --reset-stats a run begins with a *warm-up*, which is not measured, and lasts until all users have started.
+With --reset-stats or --find-max, a run begins with an unmeasured *warm-up*, which lasts until all users have started.
 
 Each worker sends the master a `SYNC` message ten times a second, with its acknowledged writes and the phase that it has
 completed. The reply has the master's clock, the other workers' writes and the phase to enter. The master ends the run
@@ -32,7 +32,9 @@ from kvorum.ctl.subcommands.load.loadtest import is_writable
 from kvorum.locust.catalog import EMPTY_PREFIX
 from kvorum.locust.report import log, shortfalls, unmet_requirements
 from kvorum.locust.run import POLL_S, Phase, Run, Write, options_of
+from kvorum.locust.search import Step
 from kvorum.locust.settings import Target
+from kvorum.locust.steps import measure_step
 from kvorum.locust.timing import SharedClock
 from kvorum.locust.usage import Usage, combine
 
@@ -41,6 +43,8 @@ SYNC: Final = "kvorum_sync"
 PEER_TIMEOUT_S: Final = 30.0
 """How long the master and a worker wait for each other's messages."""
 INTERRUPTED_PEER_TIMEOUT_S: Final = 10.0
+_SETTLE_FRACTION: Final = 0.25
+"""The part of its duration for which a step of --find-max settles after its users have started."""
 _NOTICE_S: Final = 0.3
 """The time in which the workers learn that the warm-up is about to end."""
 
@@ -61,7 +65,7 @@ class _WorkerState:
 
 
 class Coordinator:
-    """Manages one run at a time. The web UI can start several in a row.
+    """Manages one run at a time. The web UI and --find-max can start several in a row.
 
     States:
 
@@ -88,13 +92,16 @@ class Coordinator:
         self._leaving_workers: set[str] = set()
         self._has_access = False
         # Locust would reset the statistics as soon as the users exist, before they have connected.
-        self._options.run_warms_up, environment.reset_stats = environment.reset_stats, False
+        self._options.run_warms_up = environment.reset_stats or self._options.find_max
+        environment.reset_stats = False
+        self._search_id = secrets.token_hex(6) if self._options.find_max else ""
+        self.started_runs = 0
         self.run: Run | None = None
         self.has_started = False
         """Whether users were started for the latest run."""
         self.is_interrupted = False
-        self.usage = Usage()
-        """The load of the latest run, once it has ended."""
+        self.step: Step | None = None
+        """The measurements of the latest run, once it has ended."""
         self.measuring = Event()
         """Set when the latest run is past any warm-up."""
         self.worker_interrupted = Event()
@@ -121,11 +128,12 @@ class Coordinator:
                 raise ValueError("the web UI cannot change the host, which would receive the password")
             self._environment.host = target.host
             # Locust sends the options to workers.
-            options.run_id, options.run_keyspace = secrets.token_hex(6), target.keyspace
+            options.run_id = f"{self._search_id}/{self.started_runs}" if self._search_id else secrets.token_hex(6)
+            options.run_keyspace = target.keyspace
             self.run = run = self._scenario(self._environment, target, self._clock)
         except ValueError as error:
             raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
-        self._workers, self._phase, self._ending, self.usage = {}, Phase.LOAD, None, Usage()
+        self._workers, self._phase, self._ending, self.step = {}, Phase.LOAD, None, None
         self.measuring = Event()
         self._preparing = gevent.spawn(self._prepare_cluster, run)
         failure = self._preparing.get()
@@ -139,11 +147,12 @@ class Coordinator:
         try:
             run.check_access()
             self._has_access = True
-            log.warning(
-                "This run writes under %s and deletes its keys at the end. Their history counts toward the cluster's "
-                "quota until it is compacted.",
-                run.prefix_text,
-            )
+            if not (self._search_id and self.started_runs):
+                log.warning(
+                    "This run writes under %s and deletes its keys at the end. Their history counts toward the "
+                    "cluster's quota until it is compacted.",
+                    f"{self._options.prefix}{self._search_id or run.id}/",
+                )
             run.prepare()
         except PermissionDenied as error:
             hint = f"The user must be allowed to read and write keys with the prefix {self._options.prefix} (--prefix)."
@@ -167,6 +176,7 @@ class Coordinator:
             user_class.fixed_count = count
         self._options.run_started_at = self._clock.now()
         self.has_started = True
+        self.started_runs += 1
         run.tasks.reset(time.perf_counter())
         if not self._options.run_warms_up:
             self.measuring.set()
@@ -184,6 +194,8 @@ class Coordinator:
         run = self.current_run()
         if run is None or not self._options.run_warms_up:
             return
+        if self._options.find_max and self.measuring.is_set():  # locust has moved users between workers
+            return
         if self._warming_up is not None:
             self._warming_up.kill(block=False)
         self._warming_up = gevent.spawn(self._warm_up, run, self._clock.now())
@@ -192,9 +204,12 @@ class Coordinator:
         while run.starting_users or any(worker.ready_at < spawned_at for worker in self._responding_workers()):
             if run.stopped.wait(POLL_S):
                 return
-        run.end_warm_up(self._clock.now() + _NOTICE_S)
-        if not run.stopped.wait(_NOTICE_S):
-            log.info("Resetting stats: all users have started")
+        settle_s = _SETTLE_FRACTION * self._options.run_time if self._options.find_max else 0.0
+        remaining_s = max(settle_s, _NOTICE_S)
+        run.end_warm_up(self._clock.now() + remaining_s)
+        if not run.stopped.wait(remaining_s):
+            if not self._options.find_max:
+                log.info("Resetting stats: all users have started")
             self.measuring.set()
 
     def interrupt(self) -> None:
@@ -227,19 +242,28 @@ class Coordinator:
                 run.delete_keys()
             run.runner.close()
             self.run = None
+        if self.has_started:
+            assert self._environment.runner is not None
+            usage = self._usage(run)
+            self.step = measure_step(self._environment.runner, self.expected_users or usage.running_users, usage)
+
+    def _usage(self, run: Run) -> Usage:
+        return combine([run.usage(), *(worker.usage for worker in self._workers.values())])
 
     def _judge(self, run: Run) -> None:
         """Reports the failures that only the whole run shows."""
         workers = self._workers.values()
-        self.usage = combine([run.usage(), *(worker.usage for worker in workers)])
+        usage, users = self._usage(run), self.expected_users
         if any(worker.takes_part and worker.completed < Phase.CLOSE for worker in workers):
             run.reporter.fail("workers", "a worker was lost before it had completed its checks and its cleanup")
         options, stats = self._options, self._environment.stats
         rows = run.reporter.succeeded_rows.union(*(worker.succeeded_rows for worker in workers))
         for name, text in list(unmet_requirements(stats, run.required, rows, options.max_p99)):
             run.reporter.fail(name, text)
-        for text in shortfalls(self.usage, self.expected_users, options.min_rate):
+        for text in shortfalls(usage, users, options.min_rate):
             run.reporter.fail("--min-rate", text)
+        if options.find_max and usage.running_users < users:
+            run.reporter.fail("users", f"only {usage.running_users:,} of {users:,} users were running at the end")
 
     @property
     def expected_users(self) -> int:
@@ -266,7 +290,7 @@ class Coordinator:
         reply["is_leaving"] = data["is_interrupted"]
         if data["is_interrupted"]:  # the worker may not know of the run yet, or the run may start before it has left
             self._leaving_workers.add(msg.node_id)
-            if self.current_run() is not None:
+            if self.current_run() is not None or (self._options.find_max and self.started_runs):
                 self._on_worker_interrupted()
         if run is not None and self.has_started:
             worker = self._workers.setdefault(msg.node_id, _WorkerState(now))

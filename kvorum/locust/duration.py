@@ -14,7 +14,6 @@ from gevent.event import Event
 from locust.env import Environment
 from locust.util.timespan import parse_timespan
 
-from kvorum.locust.report import log
 from kvorum.locust.run import options_of
 
 
@@ -26,11 +25,11 @@ class Duration:
         self._environment = environment
         self._runner = environment.runner
         self._options = options = options_of(environment)
-        self._seconds: int = options.run_time or 0
+        self.seconds: int = options.run_time or 0
         self._on_elapsed = on_elapsed if options.headless else self._stop_automatic_run
         self._measuring: Event | None = None
         self._timer: gevent.Greenlet | None = None
-        if self._seconds and environment.shape_class is None and (options.headless or options.autostart):
+        if self.seconds and environment.shape_class is None and (options.headless or options.autostart):
             options.run_time = None
             logging.getLogger("locust.main").addFilter(lambda record: "No run time limit" not in record.getMessage())
         if environment.web_ui is not None and environment.web_ui.app is not None:
@@ -39,7 +38,7 @@ class Duration:
 
     def restore_option(self) -> None:
         """Shows the duration to locustfiles and the web UI again, once locust has decided against a timer."""
-        self._options.run_time = self._seconds or self._options.run_time
+        self._options.run_time = self.seconds or self._options.run_time
 
     def start(self, measuring: Event) -> None:
         """Starts the timer as soon as `measuring` is set."""
@@ -47,7 +46,7 @@ class Duration:
         self._measuring = measuring
         if self._environment.shape_class is not None:
             self._environment.shape_class.reset_time()
-        elif self._seconds:
+        elif self.seconds:
             self._timer = gevent.spawn(self._wait, measuring)
 
     def on_stopping(self) -> None:
@@ -63,9 +62,8 @@ class Duration:
 
     def _wait(self, measuring: Event) -> None:
         measuring.wait()
-        gevent.sleep(self._seconds)
+        gevent.sleep(self.seconds)
         self._timer = None
-        log.debug("The duration has elapsed")
         self._on_elapsed()
 
     def _stop_automatic_run(self) -> None:
@@ -89,7 +87,7 @@ class Duration:
     def _on_web_response(self, response: flask.Response) -> flask.Response:
         """Applies the duration of a form that locust has accepted, which starts a run or edits the current one."""
         if "duration_s" in flask.g and response.is_json and response.get_json()["success"]:
-            self._options.run_time = self._seconds = flask.g.duration_s
+            self._options.run_time = self.seconds = flask.g.duration_s
             self._on_elapsed = self._runner.stop
             if self._measuring is not None and self._environment.shape_class is None:
                 self.start(self._measuring)

@@ -33,17 +33,21 @@ from locust.runners import STATE_SPAWNING, MasterRunner, WorkerRunner
 from kvorum.base.cli.commands import CommandFailed, print_error
 from kvorum.base.durations import parse_duration_ns
 from kvorum.locust.catalog import DEFAULT_PREFIX, RESULT_OPTIONS
+from kvorum.locust.charts import steps_html
 from kvorum.locust.coordinator import INTERRUPTED_PEER_TIMEOUT_S, Coordinator
 from kvorum.locust.csv_files import patch_locust
 from kvorum.locust.duration import Duration
+from kvorum.locust.find_max import FindMax, check_options
 from kvorum.locust.forks import Forks
 from kvorum.locust.report import Reporter, keep_violations_on_reset, log, results, with_verdict
 from kvorum.locust.run import POLL_S, Run, options_of
+from kvorum.locust.search import SATURATED, Limit
+from kvorum.locust.steps import answer_figures, rate_figures, step_figures
+from kvorum.locust.usage import Usage
 from kvorum.locust.worker import Worker
 
 EXIT_INTERRUPTED: Final = 130
-SATURATION_WARNING: Final = 0.1
-"""The fraction of the run from which a saturated process dominates the upper percentiles."""
+SATURATION_WARNING: Final = SATURATED
 _REPEATED_SIGNAL_S: Final = 1.0
 """Signals within this time count as one: `timeout` and service managers signal a process and also its group."""
 _TLS_BUFFER_BYTES: Final = 32 * 1024
@@ -77,6 +81,8 @@ def _add_options(parser: LocustArgumentParser, **_: Any) -> None:
     add_fixed = functools.partial(parser.add_argument, include_in_web_ui=False)
     add_fixed("--prefix", default=DEFAULT_PREFIX, help="prefix of the temporary keys; each run appends a random ID")
     add_fixed("--max-p99", type=_milliseconds, default=0.0, help="fail if a call's or event's p99 exceeds this")
+    add_fixed("--find-max", action="store_true", help="search for the highest number of users that passes")
+    add_fixed("--max-users", type=int, help="the highest number of users that --find-max tries")
     add_fixed("--fail-on-retry", action="store_true", help=RESULT_OPTIONS["fail-on-retry"])
     add_fixed("--figures", help=RESULT_OPTIONS["figures"])
     for option in _scenario.spec.options:
@@ -121,7 +127,8 @@ class _Process:
         self._options = options_of(environment)
         self._signalled_at: float | None = None
         self._user_counts: dict[str, int] = {}
-        self._duration = None if isinstance(runner, WorkerRunner) else Duration(environment, runner.quit)
+        self._duration = None if isinstance(runner, WorkerRunner) else Duration(environment, self._on_elapsed)
+        self._find_max: FindMax | None = None
         self.node = (
             Worker(environment, runner, _scenario)
             if isinstance(runner, WorkerRunner)
@@ -135,7 +142,8 @@ class _Process:
         hooks.test_stop.add_listener(self._on_stop)
         hooks.quitting.add_listener(self._on_quitting)
         hooks.quit.add_listener(self._on_quit)
-        keep_violations_on_reset(self._environment)
+        # A user whose first watch was rejected may never fail again, and must not count as one that the cluster holds.
+        keep_violations_on_reset(self._environment, lambda: self._options.find_max)
         self._handle_signals()
         gevent.spawn(self._handle_signals)  # locust is about to install its own SIGTERM handler
         if isinstance(self.node, Coordinator):
@@ -143,13 +151,28 @@ class _Process:
             self.node.worker_interrupted.rawlink(lambda _: gevent.spawn(self._on_worker_interrupted))
             if (web_ui := self._environment.web_ui) is not None and web_ui.app is not None:
                 web_ui.app.after_request(self._on_web_response)
-            if self._options.headless:  # the options are final, and preparing now keeps it out of the run time
-                try:
-                    self.node.prepare()
-                except CommandFailed as error:
-                    self._exit_before_start(print_error(f"{error.text}\n{error.hint}".rstrip(), error.code))
-                atexit.register(self.node.end)  # locust may exit without an event, as when its workers do not connect
+            try:
+                self._prepare(self.node)
+            except CommandFailed as error:
+                self.node.end()
+                self._exit_before_start(print_error(f"{error.text}\n{error.hint}".rstrip(), error.code))
         gevent.get_hub().loop.update_now()  # timers use the loop's cached time, which predates the imports
+
+    def _prepare(self, coordinator: Coordinator) -> None:
+        """Checks the options, and prepares a headless run, whose options are final. Raises CommandFailed."""
+        assert self._duration is not None
+        check_options(self._environment, self._duration.seconds)
+        if self._options.headless:
+            coordinator.prepare()
+            atexit.register(coordinator.end)  # locust may exit without an event, as when its workers do not connect
+        if self._options.find_max and coordinator.run is not None:
+            self._find_max = FindMax(self._environment, coordinator)
+
+    def _on_elapsed(self) -> None:
+        if self._find_max is None:
+            self._runner.quit()
+        else:
+            self._find_max.on_step_elapsed()
 
     def _on_start(self, **_: Any) -> None:
         self._handle_signals()  # locust has installed its own SIGTERM handler meanwhile
@@ -196,18 +219,23 @@ class _Process:
         self.node.end()
         if isinstance(self.node, Worker):
             return
-        if self._options.figures:
-            Path(self._options.figures).write_text(json.dumps(results(self._environment.stats), indent=1))
+        if self._find_max is not None:
+            self._environment.process_exit_code = self._find_max.exit_code()
         has_end = self._options.run_time or self._environment.shape_class is not None
         if self.node.is_interrupted and self._options.headless and has_end:
             self._environment.process_exit_code = EXIT_INTERRUPTED
 
     def _on_quit(self, exit_code: int, **_: Any) -> None:
-        if isinstance(self.node, Worker) or not self.node.has_started:
+        if isinstance(self.node, Worker):
             return
         lines, verdict = self._summary(), self._verdict(exit_code)
+        if self._options.figures:
+            Path(self._options.figures).write_text(json.dumps(self._figures(verdict), indent=1))
+        if not self.node.started_runs:
+            return
         if self._options.html_file and (report := Path(self._options.html_file)).is_file():
-            report.write_bytes(with_verdict(report.read_bytes(), verdict, lines))
+            charts = "" if self._find_max is None else steps_html(self._find_max.steps, self._options.max_p99)
+            report.write_bytes(with_verdict(report.read_bytes(), verdict, lines, charts))
             lines.append(f"Report: {self._options.html_file}")
         print(*lines, verdict, sep="\n", file=sys.stderr, flush=True)
 
@@ -218,14 +246,32 @@ class _Process:
 
     def _verdict(self, exit_code: int) -> str:
         assert isinstance(self.node, Coordinator)
+        if self._find_max is not None:
+            outcome = "interrupted: " if exit_code == EXIT_INTERRUPTED else "FAILED: " if exit_code else ""
+            return f"{_scenario.spec.name}: {outcome}{self._find_max.answer.text}"
         has_failed = exit_code or self._runner.errors or self._runner.exceptions
         result = "FAILED" if has_failed else "passed" if self.node.has_started and not self.node.run else "not finished"
         return f"{_scenario.spec.name}: {'interrupted' if exit_code == EXIT_INTERRUPTED else result}"
 
-    def _summary(self) -> list[str]:
+    def _figures(self, verdict: str) -> dict[str, Any]:
         assert isinstance(self.node, Coordinator)
-        usage = self.node.usage
-        return [*([f"Rate: {usage.rate_text}"] if usage.requested_rate else []), *self._warnings()]
+        steps = [self.node.step] if self._find_max is None else self._find_max.steps
+        return {
+            "verdict": verdict,
+            "answer": None if self._find_max is None else answer_figures(self._find_max.answer),
+            "rates": rate_figures(self._usage),
+            "warnings": self._warnings(),
+            "steps": [step_figures(step) for step in steps if step is not None],
+            **results(self._environment.stats),
+        }
+
+    @property
+    def _usage(self) -> Usage:
+        assert isinstance(self.node, Coordinator)
+        return Usage() if self.node.step is None else self.node.step.usage
+
+    def _summary(self) -> list[str]:
+        return [*([f"Rate: {self._usage.rate_text}"] if self._usage.requested_rate else []), *self._warnings()]
 
     def _warnings(self) -> list[str]:
         assert isinstance(self.node, Coordinator)
@@ -233,9 +279,9 @@ class _Process:
         started, users, saturation = (
             sum(self._user_counts.values()),
             self.node.expected_users,
-            self.node.usage.saturation,
+            self._usage.saturation,
         )
-        if started < users:
+        if self._find_max is None and started < users:
             lines.append(
                 f"Warning: only {started} of {users} users were running at the end. All must start within the run's "
                 "duration: see --spawn-rate."
@@ -245,6 +291,8 @@ class _Process:
                 f"Warning: the load generator was the bottleneck: a process lacked CPU for {saturation:.0%} "
                 "of the run, and the latencies include its delays. Use more --processes or machines, or less load."
             )
+        if self._find_max is not None and (step := self._find_max.violating_step) is not None:
+            lines.append(f"Warning: a check failed with {step.users:,} users: {step.failures[Limit.CHECK]}")
         return lines
 
     # Signals. A KeyboardInterrupt would kill whichever greenlet runs, such as the event loop that cleanup needs.
@@ -268,7 +316,7 @@ class _Process:
         if isinstance(self.node, Coordinator):
             log.info("Interrupted: cleaning up. A second signal exits at once.")
         self.node.interrupt()
-        if isinstance(self.node, Coordinator) and self._options.headless and not self.node.has_started:
+        if isinstance(self.node, Coordinator) and self._options.headless and not self.node.started_runs:
             self._exit_before_start(EXIT_INTERRUPTED)
         self._runner.quit()
         if self._environment.web_ui is not None:

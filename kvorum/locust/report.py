@@ -89,13 +89,14 @@ class Reporter:
         self.record(CHECK, name, None, error=CheckFailed(text))
 
 
-def keep_violations_on_reset(environment: Environment) -> None:
-    """Makes violations survive --reset-stats and the web UI's reset button."""
+def keep_violations_on_reset(environment: Environment, keeps_errors: Callable[[], bool]) -> None:
+    """Makes violations survive --reset-stats and the web UI's reset button, and with `keeps_errors` all failures."""
     stats = environment.stats
     reset_all = stats.reset_all
 
     def reset() -> None:
-        violations = {key: error for key, error in stats.errors.items() if error.method in (CHECK, STREAM)}
+        keeps_all = keeps_errors()
+        violations = {key: error for key, error in stats.errors.items() if keeps_all or error.method in (CHECK, STREAM)}
         reset_all()
         stats.errors.update(violations)
         for error in violations.values():
@@ -142,10 +143,10 @@ def shortfalls(usage: Usage, users: int, min_fraction: float) -> Iterator[str]:
         yield f"the users ran only {usage.rate_text}"
 
 
-def with_verdict(report: bytes, verdict: str, warnings: Sequence[str]) -> bytes:
+def with_verdict(report: bytes, verdict: str, warnings: Sequence[str], charts: str = "") -> bytes:
     """Adds a heading to locust's HTML report, above the element that its script fills."""
     text = f"<h1>{html.escape(verdict)}</h1>" + "".join(f"<p>{html.escape(line)}</p>" for line in warnings)
-    header = f'<header id="verdict" style="max-width: 1200px; margin: auto; padding: 0 24px">{text}</header>'
+    header = f'<header id="verdict" style="max-width: 1200px; margin: auto; padding: 0 24px">{text}{charts}</header>'
     return report.replace(b'<div id="root">', header.encode() + b'<div id="root">', 1)
 
 

@@ -17,7 +17,7 @@ import math
 import time
 from argparse import Namespace
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import IntEnum
 from typing import Any, ClassVar, Final
@@ -27,6 +27,7 @@ import locust
 from gevent.event import Event
 from locust.env import Environment
 
+from kvorum.base.runtime.cpu_pressure import cpu_wait_s
 from kvorum.client.aio import AsyncClient
 from kvorum.client.blocking.runner import Runner
 from kvorum.client.exceptions import EtcdError, LeaseNotFound
@@ -36,7 +37,7 @@ from kvorum.locust.catalog import CUSTOM, Spec
 from kvorum.locust.client import Connection, ReportingClient
 from kvorum.locust.report import Reporter, log
 from kvorum.locust.settings import Target
-from kvorum.locust.timing import EventDelays, Saturation, SharedClock
+from kvorum.locust.timing import EventDelays, Saturation, SharedClock, Stalls
 from kvorum.locust.usage import TaskMeter, Usage
 from kvorum.locust.warm_up import StartingUsers
 from kvorum.pb import mvcc_pb2 as mvcc
@@ -71,6 +72,11 @@ def options_of(environment: Environment) -> Namespace:
     options: Namespace | None = environment.parsed_options
     assert options is not None, "kvorum.locust needs locust's command line"
     return options
+
+
+def _cpu_demand_s() -> float:
+    """Returns this process's CPU time, plus the time that it has waited for a core."""
+    return time.process_time() + cpu_wait_s()
 
 
 class Run:
@@ -109,7 +115,7 @@ class Run:
         """The time on the shared clock at which the latest warm-up ends, once that is known."""
         if self.options.run_warms_up:
             self.reporter.measure_from = math.inf
-        self._saturation = Saturation()
+        self._saturation, self._stalls = Saturation(), Stalls()
         self._final_usage: Usage | None = None
         self.connection_numbers = itertools.count(getattr(environment.runner, "worker_index", 0))
         """A counter that spreads the connections evenly over the endpoints."""
@@ -210,12 +216,22 @@ class Run:
 
     def monitor(self) -> None:
         """Samples whether this process lacks CPU and whether its users have started, until the load stops."""
-        wall, cpu = time.perf_counter(), time.process_time()
-        while not self.stopped.wait(Saturation.INTERVAL_S):
-            previous_wall, previous_cpu = wall, cpu
-            wall, cpu = time.perf_counter(), time.process_time()
-            self._saturation.on_timer(wall - previous_wall, cpu - previous_cpu)
+        gevent.spawn(self._monitor_stalls)
+        for elapsed_s, cpu_s in self._samples(Saturation.INTERVAL_S):
+            self._saturation.on_timer(elapsed_s, cpu_s)
             self.starting_users.poll()
+
+    def _monitor_stalls(self) -> None:
+        for elapsed_s, cpu_s in self._samples(Stalls.INTERVAL_S):
+            self._stalls.on_timer(elapsed_s, cpu_s)
+
+    def _samples(self, interval_s: float) -> Iterator[tuple[float, float]]:
+        """Yields the elapsed time and the demand for CPU after each interval, until the load stops."""
+        wall, cpu = time.perf_counter(), _cpu_demand_s()
+        while not self.stopped.wait(interval_s):
+            previous_wall, previous_cpu = wall, cpu
+            wall, cpu = time.perf_counter(), _cpu_demand_s()
+            yield wall - previous_wall, cpu - previous_cpu
 
     def end_warm_up(self, ends_at: float) -> None:
         """Leaves out what begins before this time on the shared clock, and resets the statistics then."""
@@ -228,14 +244,14 @@ class Run:
         if not self.stopped.is_set():
             self.environment.stats.reset_all()
             self.tasks.reset(time.perf_counter())
-            self._saturation = Saturation()
+            self._saturation, self._stalls = Saturation(), Stalls()
 
     def usage(self) -> Usage:
         """Returns this process's load since the warm-up, until now or until the load stopped."""
         if self._final_usage is not None:
             return self._final_usage
         usage = self.tasks.usage(time.perf_counter())
-        return usage._replace(saturation=self._saturation.fraction, longest_stall_s=self._saturation.longest_stall_s)
+        return usage._replace(saturation=self._saturation.fraction, stall_s=self._stalls.p99_s)
 
     # The phases that end the run.
 

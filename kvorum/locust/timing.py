@@ -5,7 +5,7 @@ event whose write is still unknown after `EventDelays.MAX_WAIT_S` is counted wit
 """
 
 import math
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from typing import Final
 
@@ -88,14 +88,46 @@ class Saturation:
 
     def __init__(self) -> None:
         self._total_s = self._saturated_s = 0.0
-        self.longest_stall_s = 0.0
 
     def on_timer(self, elapsed_s: float, cpu_s: float) -> None:
         self._total_s += elapsed_s
-        self.longest_stall_s = max(self.longest_stall_s, elapsed_s - self.INTERVAL_S)
         if cpu_s >= self.BUSY_CPU * elapsed_s or elapsed_s >= self.INTERVAL_S + self.LATE_S:
             self._saturated_s += elapsed_s
 
     @property
     def fraction(self) -> float:
         return self._saturated_s / self._total_s if self._total_s else 0.0
+
+
+class Stalls:
+    """The periods in which a process was busy without a break, as sampled by a fast timer.
+
+    A response may wait that long in the process. A burst, such as one write's events for all watchers, delays them
+    although the process is idle for most of the time.
+    """
+
+    INTERVAL_S: Final = 0.01
+
+    def __init__(self) -> None:
+        self._total_s = self._current_s = 0.0
+        self._counts: Counter[float] = Counter()
+        """The number of stalls by their length, in multiples of the interval."""
+
+    def on_timer(self, elapsed_s: float, cpu_s: float) -> None:
+        self._total_s += elapsed_s
+        if cpu_s >= Saturation.BUSY_CPU * elapsed_s:
+            self._current_s += elapsed_s
+            return
+        if length_s := round(self._current_s + max(0.0, elapsed_s - self.INTERVAL_S), 2):
+            self._counts[length_s] += 1
+        self._current_s = 0.0
+
+    @property
+    def p99_s(self) -> float:
+        """The length that stalls reached for a hundredth of the time."""
+        covered_s = 0.0
+        for length_s, count in sorted([*self._counts.items(), (self._current_s, 1)], reverse=True):
+            covered_s += length_s * count
+            if covered_s >= self._total_s / 100:
+                return length_s
+        return 0.0

@@ -21,8 +21,8 @@ class Usage(NamedTuple):
     """The shortfall that new connections and unfinished tasks explain."""
     saturation: float = 0.0
     """The fraction of the time in which the busiest process lacked CPU."""
-    longest_stall_s: float = 0.0
-    """The longest delay of a timer in any process."""
+    stall_s: float = 0.0
+    """The p99 of the time for which the busiest process worked without a break."""
 
     def falls_short(self, min_fraction: float) -> bool:
         """Returns whether the users achieved less than this fraction of the requested rate."""
@@ -50,7 +50,7 @@ def combine(usages: Iterable[Usage]) -> Usage:
         achieved_rate=sum(part.achieved_rate for part in parts),
         tolerated_rate=sum(part.tolerated_rate for part in parts),
         saturation=max(part.saturation for part in parts),
-        longest_stall_s=max(part.longest_stall_s for part in parts),
+        stall_s=max(part.stall_s for part in parts),
     )
 
 

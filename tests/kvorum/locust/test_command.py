@@ -76,6 +76,11 @@ def test_further_locustfiles_are_added_to_the_scenario(option, locust_start):
     assert arguments[-6:] == ["--keys", "3", "--figures", "x", "-r", "2"]
 
 
+def test_search_starts_users_at_the_full_rate_whatever_its_first_step(locust_start):
+    arguments, _ = locust_start("loadtest --find-max fleet --users=2 --max-users=50")
+    assert {"--find-max", "--max-users=50", "--spawn-rate=100"} <= set(arguments)
+
+
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

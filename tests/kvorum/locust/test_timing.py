@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.locust.timing import EventDelays, Saturation, SharedClock
+from kvorum.locust.timing import EventDelays, Saturation, SharedClock, Stalls
 
 
 class Link:
@@ -84,3 +84,23 @@ def test_saturation_counts_busy_and_late_intervals(elapsed_s, cpu_s, fraction):
     saturation.on_timer(0.1, 0.0)
     saturation.on_timer(elapsed_s, cpu_s)
     assert saturation.fraction == pytest.approx(fraction)
+
+
+IDLE, BUSY = (0.01, 0.001), (0.01, 0.01)
+
+
+@pytest.mark.parametrize(
+    ("samples", "p99_s"),
+    [
+        pytest.param([IDLE] * 1000, 0, id="idle"),
+        pytest.param(([BUSY] * 6 + [IDLE] * 4) * 100, 0.06, id="bursts"),
+        pytest.param([BUSY] * 6 + [IDLE] * 1000, 0, id="one-short-burst"),
+        pytest.param([(0.31, 0.0)] + [IDLE] * 1000, 0.3, id="paused"),
+        pytest.param([BUSY] * 100, 1, id="never-idle"),
+    ],
+)
+def test_stalls_count_once_they_fill_a_hundredth_of_the_time(samples, p99_s):
+    stalls = Stalls()
+    for sample in samples:
+        stalls.on_timer(*sample)
+    assert stalls.p99_s == pytest.approx(p99_s)

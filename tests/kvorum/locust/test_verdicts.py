@@ -52,6 +52,10 @@ def test_large_shortfall_of_the_rate_fails_the_run(scenario, options, requested,
         test.expect_status(1)
     assert re.search(rf"Rate: [\d.]+ of {requested} requested tasks per second", test.output), test.output
     assert "--min-rate" in test.errors
+    figures, [step] = test.figures, test.figures["steps"]
+    assert figures["verdict"] == f"{scenario}: FAILED" and (step["users"], step["rates"]) == (4, figures["rates"])
+    assert 0 < figures["rates"]["achieved"] < figures["rates"]["requested"] / 2
+    assert figures["warnings"] == re.findall(r"^Warning: .*", test.output, re.MULTILINE)
 
 
 def test_run_that_starts_few_of_its_users_fails(endpoints, tmp_path):

@@ -60,7 +60,8 @@ def loadtest(invocation: Invocation) -> int:
     else:
         defaults = _run_options(session, locustfile.stem, configured)
     # -P: a file such as locust.py in the working directory must not replace the package.
-    command = [sys.executable, *UTF8_MODE, "-P", "-m", "locust", "-f", files, *defaults, *options]
+    python = [sys.executable, *UTF8_MODE, "-P", *_launcher_options()]
+    command = [*python, "-m", "locust", "-f", files, *defaults, *options]
     environment = _environment(session)
     sys.stdout.flush()
     if os.name == "posix":  # on Windows, exec would return to the shell at once
@@ -68,6 +69,11 @@ def loadtest(invocation: Invocation) -> int:
     with subprocess.Popen(command, env=environment) as locust:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # locust receives it too, and cleans up
         return locust.wait()
+
+
+def _launcher_options() -> list[str]:
+    """The options with which the archive's Python ignores the host's settings, and leaves its own files unchanged."""
+    return ["-I"] * sys.flags.isolated + ["-B"] * sys.flags.dont_write_bytecode
 
 
 def _locustfile(name: str) -> Path:
@@ -135,8 +141,12 @@ def _run_options(session: Session, name: str, configured: dict[str, str]) -> lis
     users = str(values.get("users") or configured["users"])
     if not users.isdecimal() or not int(users):
         raise CommandFailed(f"users must be at least 1 in locust's configuration, not {users!r}", EXIT_BAD_ARGUMENTS)
+    finds_max = flags["find-max"] or is_enabled(configured, "find-max")
+    spawn_rate = _MAX_SPAWN_RATE if finds_max else min(int(users), _MAX_SPAWN_RATE)
+    if "max-users" in changed:
+        values["max-users"] = flags["max-users"]
     # Locust listens on all interfaces by default, and anyone who reaches it could use this user's credentials.
-    defaults = {"spawn-rate": min(int(users), _MAX_SPAWN_RATE), "web-host": "127.0.0.1"}
+    defaults = {"spawn-rate": spawn_rate, "web-host": "127.0.0.1"}
     has_bind_option = any(word.startswith("--master-bind") for word in flags.arguments)
     accepts_workers = is_enabled(configured, "master") or "master-bind-host" in configured or has_bind_option
     if not accepts_workers:  # for --processes
@@ -145,6 +155,8 @@ def _run_options(session: Session, name: str, configured: dict[str, str]) -> lis
         values["master-host"] = "127.0.0.1"
     values |= {option: value for option, value in defaults.items() if option not in configured}
     result = [f"--{option}={value}" for option, value in values.items()]
+    if flags["find-max"]:
+        result.append("--find-max")
     has_web = (
         flags["web"] if "web" in flags.changed else "headless" in configured and not is_enabled(configured, "headless")
     )
@@ -181,4 +193,7 @@ def _environment(session: Session) -> dict[str, str]:
         values["keyspace-user"] = f"{kwargs['keyspace_user']}:{kwargs['keyspace_password']}"
     inherited = {env_variable(flag, prefix) for flag in GLOBAL_FLAGS for prefix in PREFIXES}
     environment = {name: value for name, value in os.environ.items() if name not in inherited}
+    if sys.flags.isolated:  # Python reads these even with -I
+        environment.pop("PYTHONEXECUTABLE", None)
+        environment.pop("__PYVENV_LAUNCHER__", None)
     return environment | {env_variable(flag): values[flag.name] for flag in GLOBAL_FLAGS if flag.name in values}

@@ -28,6 +28,7 @@ _OPTIONS: Final = {
     "--master-bind-port": "LOCUST_MASTER_BIND_PORT",
     "--prefix": None,
     "--max-p99": None,
+    "--find-max": None,
 }
 """The options for which `kvorumctl` has a default, or on which one depends, with their variables."""
 
