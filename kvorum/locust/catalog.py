@@ -8,13 +8,7 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from kvorum.base.runtime.extras import archive_advice
-
-MISSING_EXTRA: Final = (
-    f"load tests need locust: {_advice}"
-    if (_advice := archive_advice("loadtest"))
-    else "load tests need locust. With the path of kvorum's source: pip install './kvorum[loadtest]'"
-)
+MISSING_EXTRA: Final = "load tests need locust. With the path of kvorum's source: pip install './kvorum[loadtest]'"
 DEFAULT_PREFIX: Final = "loadtest/"
 EMPTY_PREFIX: Final = "--prefix must not be empty: it separates temporary keys from your data"
 

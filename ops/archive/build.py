@@ -34,7 +34,8 @@ _UNUSED_MODULES: Final = (
     "**/__pycache__ *.orig config-* curses idlelib sqlite3 test tkinter turtle* lib-dynload/_curses* "
     "lib-dynload/*test* lib-dynload/_sqlite3* lib-dynload/_tkinter* lib-dynload/readline* lib-dynload/xx* "
     "lib-dynload/_uuid* site-packages/bin site-packages/*/direct_url.json "
-    "site-packages/dill/tests site-packages/multiprocess/tests"
+    "site-packages/dill/tests site-packages/multiprocess/tests site-packages/gevent/tests site-packages/gevent/testing "
+    "site-packages/greenlet/tests site-packages/psutil/tests site-packages/zmq/tests"
 )
 
 _RUN_PYTHON: Final = """\
@@ -129,7 +130,16 @@ def assemble(root: Path, tools: Path) -> Path:
     wheel = build_wheel(root, root.with_name("source"))
     tags = [*(f"manylinux_2_{minor}" for minor in range(GLIBC_MINOR, 4, -1)), "manylinux2014"]
     platforms = [f"--platform={tag}_{platform.machine()}" for tag in tags]
-    pip(prefix, "install", "--no-compile", "--only-binary=:all:", *platforms, "--target", packages, f"{wheel}[s3]")
+    pip(
+        prefix,
+        "install",
+        "--no-compile",
+        "--only-binary=:all:",
+        *platforms,
+        "--target",
+        packages,
+        f"{wheel}[s3,loadtest]",
+    )
 
     components = [*conda_components(prefix), *python_components(packages, pip_wheel(prefix))]
     add_standard_texts(components, [*conda_components(tools), *components])

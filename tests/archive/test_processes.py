@@ -1,6 +1,6 @@
 """The archive's commands that start processes.
 
-test_unpacked.py has the member, `lock` and `loadtest`, and a smoke test of keyspaces has `cutover --stop-source`.
+test_unpacked.py has the member and `lock`, and a smoke test of keyspaces has `cutover --stop-source`.
 """
 
 import os
@@ -62,6 +62,14 @@ def test_large_check_writes_from_its_workers_and_cleans_up(root, host, member, t
             assert process.poll() is None, log.read_text()
             assert len(processes.children(process.pid)) >= 2
         assert db.count(prefix=f"{check}/") == 0
+
+
+def test_load_test_searches_with_workers_and_writes_its_report(root, host, member, tmp_path):
+    (tmp_path / "cwd").mkdir()  # Locust lets a locustfile import from the working directory.
+    options = ["--find-max", "--users=2", "--max-users=3", "--duration=1s", "--processes=2", "--min-rate=0"]
+    command = [*kvorumctl(root, member), "loadtest", "watch_fan_out", *options, "--html=report.html"]
+    assert "holds at least 3 users" in run(command, cwd=tmp_path / "cwd", env=host["env"]).stderr
+    assert "Watch event" in (tmp_path / "cwd/report.html").read_text()
 
 
 def test_watch_runs_a_program_with_the_callers_variables(root, host, member, tmp_path):

@@ -55,8 +55,8 @@ def test_bytecode_is_valid_with_other_modification_times(root):
 
 
 def test_missing_extra_is_reported_with_the_archives_wheel(root, host):
-    error = run([root / "bin/kvorumctl", "loadtest", "mixed_kv"], status=1, **host).stderr
-    assert f"pip install '{next(root.glob('*.whl'))}[s3,loadtest]'" in error
+    error = run([root / "bin/kvorum", "--enable-distributed-tracing"], status=1, **host).stderr
+    assert "[s3,loadtest,tracing]'" in error and str(next(root.glob("*.whl"))) in error
 
 
 def test_archive_lists_exactly_its_own_files(root):

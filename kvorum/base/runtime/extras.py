@@ -16,5 +16,5 @@ def archive_advice(extra: str) -> str | None:
         f"the archive lacks it. Create an environment, and use the commands in kvorum-{extra}/bin: "
         f"mkdir kvorum-{extra} && cp -RP {shlex.quote(sys.prefix)} kvorum-{extra}/python && "
         f"kvorum-{extra}/python/bin/python -m venv kvorum-{extra} && "
-        f"kvorum-{extra}/bin/pip install {shlex.quote(f'{wheel}[s3,{extra}]')}"
+        f"kvorum-{extra}/bin/pip install {shlex.quote(f'{wheel}[s3,loadtest,{extra}]')}"
     )
