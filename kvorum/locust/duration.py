@@ -29,12 +29,16 @@ class Duration:
         self._on_elapsed = on_elapsed if options.headless else self._stop_automatic_run
         self._measuring: Event | None = None
         self._timer: gevent.Greenlet | None = None
-        if self.seconds and environment.shape_class is None and (options.headless or options.autostart):
-            options.run_time = None
-            logging.getLogger("locust.main").addFilter(lambda record: "No run time limit" not in record.getMessage())
         if environment.web_ui is not None and environment.web_ui.app is not None:
             environment.web_ui.app.before_request(self._take_from_form)
             environment.web_ui.app.after_request(self._on_web_response)
+
+    def hide_option(self) -> None:
+        """Keeps locust from starting a timer for a run that it starts by itself."""
+        options = self._options
+        if self.seconds and self._environment.shape_class is None and (options.headless or options.autostart):
+            options.run_time = None
+            logging.getLogger("locust.main").addFilter(lambda record: "No run time limit" not in record.getMessage())
 
     def restore_option(self) -> None:
         """Shows the duration to locustfiles and the web UI again, once locust has decided against a timer."""

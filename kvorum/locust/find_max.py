@@ -25,14 +25,14 @@ DEFAULT_MAX_USERS: Final = 10_000
 _RETRY_DELAYS_S: Final = (1, 2, 4, 8, 16)
 
 
-def check_options(environment: Environment, duration_s: int) -> None:
+def check_options(environment: Environment) -> None:
     """Raises CommandFailed if the options of the search conflict with others."""
     options = options_of(environment)
     for is_invalid, text in (
         (options.max_users is not None and not options.find_max, "--max-users needs --find-max"),
         (options.find_max and not options.headless, "--find-max cannot be combined with the web UI"),
         (options.find_max and environment.shape_class, "--find-max cannot be combined with a load shape"),
-        (options.find_max and not duration_s, "--find-max needs a --duration for its steps"),
+        (options.find_max and not options.run_time, "--find-max needs a --duration for its steps"),
     ):
         if is_invalid:
             raise CommandFailed(text, EXIT_BAD_ARGUMENTS)

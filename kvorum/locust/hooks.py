@@ -99,6 +99,11 @@ def _on_init(environment: Environment, **_: Any) -> None:
     process.initialize()
 
 
+def _before_start(**_: Any) -> None:
+    """Runs before the locustfile's own listeners, which may read the options."""
+    _process.get().before_start()
+
+
 def _tune_process() -> None:
     # The client's warnings about connections are rows of the statistics instead.
     logging.getLogger("kvorum").setLevel(logging.ERROR)
@@ -160,13 +165,18 @@ class _Process:
 
     def _prepare(self, coordinator: Coordinator) -> None:
         """Checks the options, and prepares a headless run, whose options are final. Raises CommandFailed."""
-        assert self._duration is not None
-        check_options(self._environment, self._duration.seconds)
+        check_options(self._environment)
         if self._options.headless:
             coordinator.prepare()
             atexit.register(coordinator.end)  # locust may exit without an event, as when its workers do not connect
         if self._options.find_max and coordinator.run is not None:
             self._find_max = FindMax(self._environment, coordinator)
+        assert self._duration is not None
+        self._duration.hide_option()
+
+    def before_start(self) -> None:
+        if self._duration is not None:
+            self._duration.restore_option()
 
     def _on_elapsed(self) -> None:
         if self._find_max is None:
@@ -178,7 +188,6 @@ class _Process:
         self._handle_signals()  # locust has installed its own SIGTERM handler meanwhile
         if isinstance(self.node, Coordinator):
             assert self._duration is not None
-            self._duration.restore_option()
             state = self._runner.state
             self._runner.update_state(STATE_SPAWNING)  # Otherwise the web page returns to its form during the setup.
             try:
@@ -334,5 +343,6 @@ class _Process:
 
 events.init_command_line_parser.add_listener(_add_options)
 events.init.add_listener(_on_init)
+events.test_start.add_listener(_before_start)
 patch_locust()
 Forks(_process.ready).register()

@@ -80,7 +80,8 @@ import time
 from locust import events
 
 {}
-def prepare(*_, **__):
+def prepare(run=None, environment=None):
+    print("run time:", (environment or run.environment).parsed_options.run_time)
     time.sleep(2)
 """
 
@@ -99,7 +100,7 @@ def test_duration_begins_after_the_initial_data(code, options, endpoints, tmp_pa
         options += (endpoints, f"--web-port={port.number}", "--users=2", "--duration=1s", "--min-rate=0")
         with run_with(code, tmp_path, "watch_fan_out", *options) as test:
             test.expect_status(0)
-    assert test.rows["Put"]["count"] > 0
+    assert test.rows["Put"]["count"] > 0 and "run time: 1\n" in test.output
 
 
 def test_duration_from_the_web_form_begins_after_the_initial_data(endpoints, tmp_path):
