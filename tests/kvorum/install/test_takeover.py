@@ -215,6 +215,7 @@ def test_after_a_rollback_the_old_data_is_not_served_and_etcd_can_be_replaced_ag
     with pytest.raises(CommandFailed, match="may lack etcd's later writes"):
         machine.plan(take_over)
 
+    machine.enabled.discard(MEMBER.unit)
     machine.running[ETCD.unit] = ()
     machine.apply(steps.Remove(MEMBER.settings_file))
     machine.apply(steps.DeleteTree("/var/lib/kvorum"))
