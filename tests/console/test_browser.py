@@ -336,10 +336,11 @@ def test_key_creation_and_prefix_delete_confirmed_by_key_count(page, api):
 def test_range_delete_aborts_if_range_changed_after_count(page, api):
     put_many(api, [b"range/a", b"range/b", b"range/c"])
     page.goto("#/keys")
-    page.get_by_label("Prefix or range").fill("range/a..range/c")
+    page.get_by_label("Prefix or range").fill("range/a")
+    page.get_by_label("Range end").fill("range/c")
     page.get_by_role("button", name="Show").click()
     page.locator(".keys li").nth(1).wait_for()
-    assert page.get_by_label("Prefix or range").input_value() == "range/a..range/c"
+    assert page.get_by_label("Range end").input_value() == "range/c"
 
     def delete(number, concurrent_key=None):
         page.get_by_role("button", name="Delete range").click()

@@ -223,6 +223,7 @@ def test_conflict_and_history_show_the_changed_region_of_a_long_line(page, membe
     assert len(in_conflict) < 1000 and "unchanged characters …]" in in_conflict
     assert page.locator(".difference mark").all_text_contents() == [removed, added]
     click(page, "Reload")
+    click(page, "Discard")
     page.get_by_label("New value").wait_for(state="detached")
     click(page, "History")
     newest = page.locator(".versions .difference").first

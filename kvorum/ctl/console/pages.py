@@ -8,6 +8,7 @@ from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
+from urllib.error import HTTPError
 
 import orjson
 
@@ -36,6 +37,22 @@ from kvorum.tools.scrape import http_context, read_page
 _SHARE_RATES: Final = api.Method(OPERATOR_SHARE_RATES, ShareRequest, ShareResponse)
 _REPORT: Final = SimpleNamespace(path=REPORT, reply=SimpleNamespace(FromString=bytes))  # Its messages are JSON.
 _UNSUPPORTED: Final = "Only kvorum's members provide this. The server is etcd, or an earlier release of kvorum."
+_OUTAGE_STATUSES: Final = (429, 500, 503, 504)
+
+
+def _usage_error(error: OSError | ValueError) -> EtcdError:
+    """Tells an outage from settings with which a proxy never provides the usage. May read the response's body."""
+    if isinstance(error, TimeoutError):
+        text = "The proxy's read from the cluster has timed out, as it does while the cluster has no quorum."
+        return EtcdError(text, Code.UNAVAILABLE)
+    if isinstance(error, HTTPError) and error.code in _OUTAGE_STATUSES:
+        try:
+            cause = orjson.loads(error.read())["message"]
+        except (OSError, ValueError, KeyError):  # A load balancer has responded.
+            cause = str(error)
+        return EtcdError(f"The proxy cannot read from the cluster: {cause}", Code.UNAVAILABLE)
+    needs = "a kvorum proxy with the console enabled, and --user where authentication is enabled"
+    return EtcdError(f"Rates and limits are not available ({error}). They need {needs}.", Code.FAILED_PRECONDITION)
 
 
 class Pages:
@@ -84,6 +101,8 @@ class Pages:
             try:
                 served = "proxy" if (await self._usage(request))["tenant"] is None else "tenants"
             except EtcdError as error:
+                if error.code != Code.FAILED_PRECONDITION:  # An outage passes, so it must not decide the tab's pages.
+                    raise
                 served, notice = "tenants", error.message
         return {"served": served, "user": self._user, "keyspace": self._keyspace, "notice": notice}
 
@@ -99,10 +118,7 @@ class Pages:
         try:
             return orjson.loads(await asyncio.to_thread(read_page, *arguments))
         except (OSError, ValueError) as error:
-            needs = "a kvorum proxy with the console enabled, and --user where authentication is enabled"
-            raise EtcdError(
-                f"Rates and limits are not available ({error}). They need {needs}.", Code.UNAVAILABLE
-            ) from None
+            raise await asyncio.to_thread(_usage_error, error) from None
 
     async def _keyspaces(self, request: Request) -> dict[str, Any]:
         after_id = int(request.query.get("after", ["0"])[0], 16)

@@ -151,7 +151,7 @@ async function ask(path, options, isInKeyspace = !!keyspace) {
       reply = await fetch(path, { headers, ...options });
     } catch (error) {
       if (error.name === "AbortError") throw error;
-      throw new ApiError(14, local ? "kvorumctl console is not responding." : "The server is not responding.");
+      throw new ApiError(14, local ? "kvorumctl console is not responding. Start it again, and open the URL that it prints." : "The server is not responding.");
     }
     if (reply.ok) return reply;
     const error = await refused(reply, token);
@@ -166,8 +166,13 @@ const send = (path, request, signal) => ask(`/v3/${path}`, { method: "POST", bod
 /** Sleeps, but returns immediately when the user leaves the page. */
 export function pause(ms, signal) {
   return new Promise((resolve) => {
-    const timer = setTimeout(resolve, ms);
-    signal?.addEventListener("abort", () => (clearTimeout(timer), resolve()), { once: true });
+    const finish = () => {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", finish);
+      resolve();
+    };
+    const timer = setTimeout(finish, ms);
+    signal?.addEventListener("abort", finish);
   });
 }
 

@@ -1,7 +1,8 @@
 // Page routing and the login form.
 
 import * as api from "/console/api.js";
-import { closeDialogs, fill, h } from "/console/dom.js";
+import { button, closeDialogs, fill, h } from "/console/dom.js";
+import { explained } from "/console/rights.js";
 
 const KEYS = [
   ["keys", "Keys"],
@@ -56,6 +57,16 @@ function leaveView() {
   return leaving.signal;
 }
 
+/** The browser remembers a failed import, so only a reload repeats it. */
+async function loadPage(name) {
+  try {
+    return await import(`/console/${name}.js`);
+  } catch (error) {
+    const step = api.local ? "If kvorumctl console has ended, start it again, and open the URL that it prints in a new tab." : "Reload it when the server responds again.";
+    throw new Error(`This page could not be loaded. ${step}`, { cause: error });
+  }
+}
+
 async function route() {
   if (api.takeSecret()) pages = null;
   const [name = "", query = ""] = location.hash.replace(/^#\/?/, "").split("?");
@@ -67,7 +78,7 @@ async function route() {
   } catch (error) {
     if (signal.aborted) return;
     showScope();
-    fill(main, h("p", { className: "alarm" }, error.message));
+    fill(main, h("p", { className: "alarm" }, error.message), button("Try again", route));
     return;
   }
   if (!knowsTenant) await addUsersPage(signal);
@@ -84,11 +95,10 @@ async function route() {
   fill(main, shown);
   if (wasInMain) main.focus({ preventScroll: true }); // the focused element was removed
   try {
-    const { open } = await import(`/console/${page[0]}.js`);
+    const { open } = await loadPage(page[0]);
     await open(shown, signal, new URLSearchParams(query));
   } catch (error) {
     if (signal.aborted) return;
-    const { explained } = await import("/console/rights.js");
     shown.append(await explained(error, page[0] === "live" ? "live" : "keys"));
   }
 }

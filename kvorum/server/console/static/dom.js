@@ -1,5 +1,7 @@
 // DOM helpers. They never parse HTML, so keys and values cannot inject markup.
 
+import { count, decode, encode, show, size } from "/console/bytes.js";
+
 /** An element with properties, handlers (onclick …), attributes (aria-…, data-…, role) and children. */
 export function h(tag, given = {}, ...children) {
   const element = document.createElement(tag);
@@ -64,6 +66,23 @@ export function button(text, action, given = {}) {
   return h("button", { type: "button", onclick: doing(action), ...given }, text);
 }
 
+/** The first items, and a button that shows the next ones. */
+export function inBatches(items, render, first, batch = 1000) {
+  const onclick = () => more.replaceWith(fill(document.createDocumentFragment(), inBatches(items.slice(first), render, batch, batch)));
+  const more = h("button", { type: "button", className: "link", onclick }, `and ${count(items.length - first)} more`);
+  return [items.slice(0, first).map(render), items.length > first && more];
+}
+
+/** The start of a value on one line, cut at a character, with a button that shows the rest. */
+export function abridged(value, length) {
+  const text = decode(value);
+  const start = text === null ? value.slice(0, length) : encode(Array.from(text.slice(0, 2 * length)).slice(0, length).join(""));
+  const shown = h("bdi", {}, show(start));
+  const onclick = () => (fill(shown, show(value)), more.remove());
+  const more = h("button", { type: "button", className: "link", onclick }, `… ${size(value.length - start.length)} more`);
+  return [shown, start.length < value.length && more];
+}
+
 /** Cancels every dialog of `ask`. */
 export function closeDialogs() {
   for (const dialog of document.querySelectorAll("dialog")) dialog.dispatchEvent(new Event("cancel"));
@@ -71,12 +90,14 @@ export function closeDialogs() {
 
 /**
  * Shows a form in a dialog. `fields` is a list of {name, label, type, value, options, required, help}; the result
- * is an object by name, or null.
+ * is an object by name, or null. The dialog stays open until `submit` has succeeded with that object, and shows its
+ * errors. `draft` (see drafts.js) keeps the input if the dialog is closed other than by its buttons.
  */
-export function ask(title, { text = "", fields = [], yes = "OK", danger = false, before } = {}) {
+export function ask(title, { text = "", fields = [], yes = "OK", danger = false, before, submit, draft } = {}) {
   return new Promise((resolve) => {
     const inputs = fields.map((field) => {
-      const { name, label, help, options, type = "text", value, ...rest } = field;
+      const { name, label, help, options, type = "text", value: initial, ...rest } = field;
+      const value = draft?.get()?.[name] ?? initial;
       const id = `ask-${name}`;
       const input = options
         ? h("select", { id, name, ...rest }, options.map((one) => h("option", { value: one, selected: one === value }, one)))
@@ -91,33 +112,46 @@ export function ask(title, { text = "", fields = [], yes = "OK", danger = false,
       dialog.remove();
       resolve(answer);
     };
+    const problem = h("div", { role: "alert" });
+    const confirm = h("button", { type: "submit", className: danger ? "danger" : "primary" }, yes);
+    const entered = () => Object.fromEntries(fields.map(({ name, type }) => [name, form.elements[name][type === "checkbox" ? "checked" : "value"]]));
     const form = h(
       "form",
       {
-        onsubmit: (event) => {
+        oninput: () => draft?.set(entered()),
+        onsubmit: async (event) => {
           event.preventDefault();
-          const answer = {};
-          for (const field of fields) {
-            const input = form.elements[field.name];
-            answer[field.name] = field.type === "checkbox" ? input.checked : input.value;
+          const answer = entered();
+          confirm.disabled = true;
+          try {
+            await submit?.(answer);
+            draft?.discard();
+            finish(answer);
+          } catch (error) {
+            if (dialog.isConnected) fill(problem, h("p", { className: "problem" }, error.message));
+            else say(error.message, "bad");
+          } finally {
+            confirm.disabled = false;
           }
-          finish(answer);
         },
       },
       h("h2", {}, title),
       text && h("p", {}, text),
       before,
+      draft?.get() && h("p", { className: "notice" }, "Your unsaved input was restored."),
       inputs,
+      problem,
       h(
         "p",
         { className: "buttons" },
-        h("button", { type: "button", onclick: () => finish(null) }, "Cancel"),
-        h("button", { type: "submit", className: danger ? "danger" : "primary" }, yes),
+        h("button", { type: "button", onclick: () => (draft?.discard(), finish(null)) }, "Cancel"),
+        confirm,
       ),
     );
     dialog.append(form);
     dialog.addEventListener("cancel", (event) => {
       event.preventDefault();
+      if (draft?.get()) say(`Your input is kept until you open “${title}” again.`);
       finish(null);
     });
     document.body.append(dialog);

@@ -1,17 +1,21 @@
 // The Keys page: a tree split at "/", or a list. Keys are always loaded one page at a time.
 
 import * as api from "/console/api.js";
-import { after, count, decode, encode, read as unescape, show, size } from "/console/bytes.js";
-import { differences } from "/console/diff.js";
+import { after, count, read as unescape, show, size } from "/console/bytes.js";
 import { ask, button, doing, fill, h, say } from "/console/dom.js";
-import { textIn, formatsOf, hex } from "/console/values.js";
+import { draftOf } from "/console/drafts.js";
+import { editor, unsavedEdit } from "/console/editor.js";
+import { ENCODINGS } from "/console/encodings.js";
+import { showHistory } from "/console/history.js";
+import { keepCurrent } from "/console/refresh.js";
+import { textIn, formatsOf } from "/console/values.js";
 
 const PAGE = 100;
 const AT_ONCE = 200;
 const SHOWN_CHARACTERS = 200_000;
 const COUNTS_AT_ONCE = 3;
-const HISTORY_PAGE = 20;
-const SILENCE_MS = 700;
+const KEY_EVERY_MS = 2000;
+const LIST_EVERY_MS = 5000;
 
 export const link = (key) => `#/keys?${new URLSearchParams({ in: show(folderOf(key)), key: show(key) })}`;
 const place = (prefix, view) => `#/keys?${new URLSearchParams({ in: show(prefix), ...(view && { view }) })}`;
@@ -22,7 +26,7 @@ function folderOf(key) {
 
 export async function open(main, signal, parameters) {
   const prefix = unescape(parameters.get("in") ?? "");
-  const chosen = parameters.has("key") ? unescape(parameters.get("key")) : null;
+  let chosen = parameters.has("key") ? unescape(parameters.get("key")) : null;
   const view = parameters.get("view") === "list" ? "list" : "tree";
   const to = parameters.has("to") ? unescape(parameters.get("to")) : null; // range end; "" means unbounded
   const end = to === null ? (prefix ? after(prefix) : "\0") : to || "\0";
@@ -33,26 +37,29 @@ export async function open(main, signal, parameters) {
   const list = h("ul", { className: "keys" });
   const total = h("output", { className: "total" });
   const details = h("section", { className: "details", "aria-label": "Selected key", tabIndex: -1 });
-  const search = h("input", { type: "search", id: "search", value: to === null ? show(prefix) : `${show(prefix)}..${show(to)}`, placeholder: "/registry/ or a..b", spellcheck: false, autocapitalize: "off" });
+  const warning = h("div", {});
+  const search = h("input", { type: "search", id: "search", value: show(prefix), placeholder: "/registry/", spellcheck: false, autocapitalize: "off" });
+  const rangeEnd = h("input", { type: "search", id: "range-end", value: to === null ? "" : show(end), placeholder: "optional", spellcheck: false, autocapitalize: "off" });
   const go = (text) => {
-    const [from, to, ...rest] = text.split("..");
-    if (to !== undefined && !rest.length && from) location.hash = `#/keys?${new URLSearchParams({ in: from, to, view: "list" })}`;
-    else location.hash = place(unescape(text), view).slice(1);
+    const from = unescape(text);
+    location.hash = rangeEnd.value ? `#/keys?${new URLSearchParams({ in: show(from), to: show(unescape(rangeEnd.value)), view: "list" })}` : place(from, view);
   };
   main.append(
     h("h1", {}, "Keys"),
     h(
       "form",
       { className: "toolbar", role: "search", onsubmit: (event) => (event.preventDefault(), doing(() => go(search.value))({})) },
-      h("label", { htmlFor: "search" }, "Prefix or range"),
+      h("label", { htmlFor: "search" }, "Prefix or range start"),
       search,
+      h("label", { htmlFor: "range-end" }, "Range end"),
+      rangeEnd,
       h("button", { type: "submit" }, "Show"),
       h("span", { className: "choice" }, h("a", { href: place(prefix), "aria-current": view === "tree" ? "true" : null }, "Tree"), h("a", { href: place(prefix, "list"), "aria-current": view === "list" ? "true" : null }, "List")),
       button("New key", () => create(prefix)),
       prefix && button("Delete range", () => removeAll(prefix, end, which), { className: "danger" }),
     ),
     crumbs(prefix, view),
-    h("div", { className: "columns" }, h("section", { "aria-label": "Keys" }, total, list), details),
+    h("div", { className: "columns" }, h("section", { "aria-label": "Keys" }, warning, total, list), details),
   );
 
   let shown = new AbortController();
@@ -64,6 +71,7 @@ export async function open(main, signal, parameters) {
     event.preventDefault();
     const line = event.currentTarget;
     history.pushState(null, "", line.href);
+    chosen = key;
     list.querySelector("[aria-current]")?.removeAttribute("aria-current");
     line.setAttribute("aria-current", "true");
     shown.abort();
@@ -78,31 +86,75 @@ export async function open(main, signal, parameters) {
     else if (details.getBoundingClientRect().top < 0) details.scrollIntoView(); // above the list on a phone
   }
 
-  const more = h("li", {});
-  async function load(from) {
-    more.remove();
-    const page = view === "tree" ? await children(prefix, from, end, signal) : await plainPage(from, end, signal);
-    if (page.total !== undefined) fill(total, `${count(page.total)} ${page.total === 1 ? "key" : "keys"}`);
-    const folders = [];
-    for (const entry of page.entries) {
-      const name = show(entry.name.slice(view === "tree" ? prefix.length : 0)) || "(empty)";
-      if (entry.isFolder) {
-        const number = h("small", {});
-        folders.push([entry.name, number]);
-        list.append(h("li", {}, h("a", { href: place(entry.name), className: "folder" }, h("bdi", {}, name)), number));
-      } else {
-        const target = `#/keys?${new URLSearchParams({ ...Object.fromEntries(parameters), in: show(prefix), key: show(entry.name) })}`;
-        const onclick = (event) => choose(event, entry.name);
-        list.append(h("li", {}, h("a", { href: target, onclick, "aria-current": entry.name === chosen ? "true" : null }, h("bdi", {}, name))));
-      }
+  const entries = [];
+  const counts = new Map(); // folder -> the element with its number of keys
+  let next = null;
+  let listedAt = 0; // a revision
+  let turn = Promise.resolve();
+  /** Runs one listing at a time, so that a refresh and More cannot mix their entries. */
+  const inTurn = (work) => (turn = turn.then(work, work));
+  const readPage = (from) => (view === "tree" ? children(prefix, from, end, signal) : plainPage(from, end, signal));
+
+  function line({ name: key, isFolder }) {
+    const name = h("bdi", {}, show(view === "tree" && key !== prefix ? key.slice(prefix.length) : key));
+    if (isFolder) {
+      if (!counts.has(key)) counts.set(key, h("small", {}));
+      return h("li", {}, h("a", { href: place(key), className: "folder" }, name), counts.get(key));
     }
-    if (page.next !== null) list.append(fill(more, button("More", () => load(page.next))));
-    else if (!list.children.length) list.append(h("li", { className: "empty" }, to !== null ? "No keys in this range." : prefix ? "No keys with this prefix." : "There are no keys yet."));
-    countFolders(folders, signal);
+    const target = `#/keys?${new URLSearchParams({ ...Object.fromEntries(parameters), in: show(prefix), key: show(key) })}`;
+    return h("li", {}, h("a", { href: target, onclick: (event) => choose(event, key), "aria-current": key === chosen ? "true" : null }, name));
   }
 
+  const more = h("li", {}, button("More", () => inTurn(loadMore)));
+  const foldersOf = (some) => some.filter((one) => one.isFolder).map(({ name }) => [name, counts.get(name)]);
+  function append(page) {
+    entries.push(...page.entries);
+    next = page.next;
+    more.remove();
+    list.append(...page.entries.map(line));
+    if (next !== null) list.append(more);
+    else if (!entries.length) list.append(h("li", { className: "empty" }, to !== null ? "No keys in this range." : prefix ? "No keys with this prefix." : "There are no keys yet."));
+  }
+
+  async function loadMore() {
+    if (next === null) return;
+    const page = await readPage(next);
+    append(page);
+    countFolders(foldersOf(page.entries), signal);
+  }
+
+  /** Lists as many entries as are shown, and redraws them only if they differ. */
+  async function relist() {
+    const pages = [await readPage(prefix || "\0")];
+    while (pages.length * PAGE < entries.length && pages.at(-1).next !== null) pages.push(await readPage(pages.at(-1).next));
+    const [{ total: number, revision }] = pages;
+    fill(total, `${count(number)} ${number === 1 ? "key" : "keys"}`);
+    if (!listedAt || JSON.stringify([pages.flatMap((page) => page.entries), pages.at(-1).next]) !== JSON.stringify([entries, next])) {
+      const focused = list.contains(document.activeElement) && document.activeElement.href;
+      entries.length = 0;
+      fill(list);
+      pages.forEach(append);
+      if (focused) [...list.querySelectorAll("a")].find((one) => one.href === focused)?.focus({ preventScroll: true });
+    }
+    listedAt = revision;
+  }
+
+  async function refresh() {
+    const { revision } = await api.range(prefix || "\0", "", { count_only: true }, signal);
+    if (revision === listedAt) return;
+    await inTurn(relist);
+    await countFolders(foldersOf(entries), signal);
+  }
+
+  async function load() {
+    await inTurn(relist);
+    countFolders(foldersOf(entries), signal);
+    keepCurrent(warning, LIST_EVERY_MS, signal, refresh);
+  }
+  details.addEventListener("keychange", () => doing(refresh)());
+
   const showing = chosen === null ? fill(details, h("p", { className: "empty" }, "Select a key to see its value.")) : showKey(details, chosen, shown.signal);
-  await Promise.all([load(prefix || "\0"), showing]);
+  await Promise.all([load(), showing]);
 }
 
 function crumbs(prefix, view) {
@@ -120,6 +172,7 @@ async function plainPage(from, end, signal) {
     entries: reply.kvs.map(({ key }) => ({ name: key, isFolder: false })),
     next: reply.more ? `${reply.kvs.at(-1).key}\0` : null,
     total: reply.count,
+    revision: reply.revision,
   };
 }
 
@@ -129,22 +182,22 @@ async function plainPage(from, end, signal) {
  */
 async function children(prefix, from, end, signal) {
   const entries = [];
-  let total;
+  let total, revision;
   let limit = AT_ONCE;
   for (let at = from; ; ) {
     const reply = await api.range(at, end, { limit, keys_only: true }, signal);
     const before = entries.length;
-    if (at === (prefix || "\0")) total = reply.count;
+    if (at === (prefix || "\0")) [total, revision] = [reply.count, reply.revision];
     let folder = null;
     for (const { key } of reply.kvs) {
       if (folder !== null && key.startsWith(folder)) continue;
-      if (entries.length >= PAGE) return { entries, next: key, total };
+      if (entries.length >= PAGE) return { entries, next: key, total, revision };
       const cut = key.indexOf("/", prefix.length + 1);
       folder = cut < 0 || cut === key.length ? null : key.slice(0, cut + 1);
       entries.push({ name: folder ?? key, isFolder: folder !== null });
       at = folder === null ? `${key}\0` : after(folder);
     }
-    if (!reply.more) return { entries, next: null, total };
+    if (!reply.more) return { entries, next: null, total, revision };
     limit = entries.length - before > 1 ? Math.min(2 * limit, AT_ONCE) : Math.max(Math.floor(limit / 16), 2);
   }
 }
@@ -161,35 +214,58 @@ function countFolders(folders, signal) {
       }
     }
   };
-  for (let worker = 0; worker < COUNTS_AT_ONCE; worker++) work();
+  return Promise.all(Array.from({ length: COUNTS_AT_ONCE }, work));
 }
 
 async function showKey(details, key, signal) {
   const kv = await api.read(key);
   if (signal.aborted) return; // another key has been selected
-  if (kv === null) {
-    fill(details, h("h2", {}, h("bdi", {}, show(key))), h("p", { className: "notice" }, "This key does not exist."), button("History", () => showHistory(history, key, null)));
-    const history = h("div", {});
-    details.append(history);
-    return;
-  }
   const history = h("div", { className: "history" });
   const changed = h("div", {});
-  const formats = formatsOf(kv.value);
+  const warning = h("div", {});
   const body = h("div", {});
+  const unsaved = unsavedEdit(key);
+  const reload = async () => {
+    details.dispatchEvent(new Event("keychange"));
+    if (!signal.aborted) await showKey(details, key, signal);
+  };
+  const discardAndReload = async () => {
+    if (unsaved.get() && !(await ask("Discard your edit?", { text: "Reloading replaces the text that you have typed.", yes: "Discard", danger: true }))) return;
+    unsaved.discard();
+    await reload();
+  };
+  let reported = kv?.modified ?? 0;
+  const tellChanges = async () => {
+    const modified = (await api.range(key, "", { keys_only: true }, signal)).kvs[0]?.modified ?? 0;
+    if (modified === reported || !changed.isConnected) return;
+    if (kv === null && !body.hasChildNodes()) return reload();
+    reported = modified;
+    const text = modified ? `This key was changed at revision ${modified}. ` : "This key was deleted. ";
+    fill(changed, h("p", { className: "alarm mild" }, text, button("Reload", discardAndReload)));
+  };
+  keepCurrent(warning, KEY_EVERY_MS, signal, tellChanges);
+  if (kv === null) {
+    if (unsaved.get()) fill(body, editor(unsaved.get().kv, reload, reload));
+    fill(details, h("h2", {}, h("bdi", {}, show(key))), warning, changed, h("p", { className: "notice" }, "This key does not exist."), body, button("History", () => showHistory(history, key, null, signal)), history);
+    return;
+  }
+  const formats = formatsOf(kv.value);
   const choice = h("select", { "aria-label": "Show as", onchange: () => draw() }, [...formats.keys()].map((name) => h("option", {}, name)));
   let text = "";
   const draw = () => {
+    choice.disabled = false;
     [choice.value, text] = textIn(formats, choice.value);
     fill(body, textOf(text, choice.value === "Hex"));
   };
   const edit = () => {
-    fill(body, editor(details, kv, () => draw(), signal));
+    choice.disabled = true;
+    if (!body.querySelector("textarea")) fill(body, editor(unsaved.get()?.kv ?? kv, reload, draw));
     body.querySelector("textarea").focus();
   };
   fill(
     details,
     h("h2", {}, h("bdi", {}, show(key))),
+    warning,
     changed,
     h(
       "dl",
@@ -204,16 +280,16 @@ async function showKey(details, key, signal) {
       "p",
       { className: "toolbar" },
       choice,
-      button("Edit", edit, isEditable(kv.value) ? {} : { disabled: true, title: "This value cannot be edited here: a text field would alter its bytes." }),
-      button("Delete", () => removeOne(details, kv, signal), { className: "danger" }),
-      button("History", () => showHistory(history, key, kv)),
+      button("Edit", edit),
+      button("Delete", () => removeOne(kv, reload), { className: "danger" }),
+      button("History", () => showHistory(history, key, kv, signal)),
       navigator.clipboard && button("Copy", async () => (await navigator.clipboard.writeText(text), say("Copied."))),
     ),
     body,
     history,
   );
   draw();
-  tellChanges(changed, details, kv, signal);
+  if (unsaved.get()) edit();
 }
 
 const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
@@ -237,74 +313,12 @@ function textOf(text, isHex) {
   return [whole, rest];
 }
 
-/** Shows a notice when another client changes the selected key. */
-async function tellChanges(changed, details, kv, signal) {
-  const stop = new AbortController();
-  signal.addEventListener("abort", () => stop.abort(), { once: true });
-  try {
-    const next = await api.watch(kv.key, "", kv.modified + 1, stop.signal);
-    for (let events = await next(); events; events = await next()) {
-      if (!events.length) continue;
-      if (!changed.isConnected) break;
-      const last = events.at(-1);
-      const text = last.kind === "delete" ? "This key was deleted" : "This key was changed";
-      fill(changed, h("p", { className: "alarm mild" }, `${text} at revision ${last.modified}. `, button("Reload", () => showKey(details, kv.key, signal))));
-    }
-  } catch {
-    // A conflicting write is rejected even without the watch.
-  }
-  stop.abort();
-}
-
-/** A text field changes control characters and mixed line endings. */
-function isEditable(value) {
-  const text = decode(value);
-  return text !== null && !/[\x00-\x08\x0b\x0c\x0e-\x1f]|\r(?!\n)/.test(text) && (!text.includes("\r") || !/(^|[^\r])\n/.test(text));
-}
-
-function editor(details, kv, leave, signal) {
-  const text = decode(kv.value);
-  const area = h("textarea", { value: text, rows: Math.min(30, Math.max(6, text.split("\n").length + 1)), spellcheck: false, "aria-label": "New value" });
-  const meanwhile = h("div", {});
-  // A text field normalizes line endings to LF. Restore CRLF if the value used it.
-  const back = text.includes("\r\n") ? (value) => value.replaceAll("\n", "\r\n") : (value) => value;
-  /** Saves unless the key differs from `seen`, the version that the user has seen; null stands for a deleted key. */
-  const saveOver = async (seen) => {
-    const value = encode(back(area.value));
-    const { done, revision } = await (seen ? api.update(kv.key, value, seen.modified) : api.create(kv.key, value));
-    if (done) {
-      say(`Saved at revision ${revision}.`, "good");
-      await showKey(details, kv.key, signal);
-      return;
-    }
-    const now = await api.read(kv.key);
-    // The second click of a double click may hit the button of a conflict that the first one has only just shown.
-    const overwrite = (event) => event.detail <= 1 && saveOver(now);
-    fill(meanwhile, conflict(kv, now), h("p", { className: "toolbar" }, button(now ? "Overwrite" : "Re-create", overwrite, { className: "danger" })));
-  };
-  return [area, h("p", { className: "toolbar" }, button("Save", () => saveOver(kv), { className: "primary" }), button("Cancel", leave)), meanwhile];
-}
-
-/** Describes how another client has changed a key during an edit. */
-function conflict(edited, now) {
-  if (!now) {
-    const cause = edited.lease ? "this key was deleted, or its lease has ended. If you re-create it, it has no lease and never expires" : "another client deleted this key";
-    return h("p", { className: "alarm" }, `Nothing was saved: ${cause}.`);
-  }
-  const lease = now.lease ? `It now has the lease ${BigInt(now.lease).toString(16)}, which it keeps if you overwrite the value.` : "It no longer has a lease.";
-  const text = decode(now.value);
-  return [
-    h("p", { className: "alarm" }, `Nothing was saved: another client changed this key at revision ${now.modified}. Its changes are shown below.`, now.lease !== edited.lease && ` ${lease}`),
-    text === null ? differences(hex(edited.value), hex(now.value)) : differences(decode(edited.value), text),
-  ];
-}
-
-async function removeOne(details, kv, signal) {
+async function removeOne(kv, reload) {
   if (!(await ask("Delete this key?", { text: show(kv.key), yes: "Delete", danger: true }))) return;
   const { done } = await api.remove(kv.key, kv.modified);
   if (done) say("Deleted.", "good");
   else say("Nothing was deleted: another client has changed the key.", "bad");
-  await showKey(details, kv.key, signal);
+  await reload();
 }
 
 async function removeAll(prefix, end, which) {
@@ -335,80 +349,26 @@ async function create(prefix) {
     fields: [
       { name: "key", label: "Key", value: show(prefix), required: true, help: "\\\\ is a backslash, \\xNN any byte" },
       { name: "value", label: "Value", type: "textarea" },
+      { name: "encoding", label: "Encoding", options: Object.keys(ENCODINGS), help: "Text is stored as typed, without escapes. For other bytes, use Hex or Base64." },
       { name: "ttl", label: "TTL in seconds (empty: no expiry)", type: "number", min: 1 },
     ],
     yes: "Create",
+    submit: putNew,
+    draft: draftOf("new key"),
   });
   if (answer === null) return;
-  const key = unescape(answer.key);
-  const lease = answer.ttl ? (await api.call("lease/grant", { TTL: answer.ttl })).ID : "";
-  const { done } = await api.create(key, encode(answer.value), lease);
-  if (!done) {
-    if (lease) await api.call("lease/revoke", { ID: lease });
-    throw new Error("This key already exists: nothing was changed.");
-  }
   say("Created.", "good");
-  location.hash = link(key).slice(1);
+  const target = link(unescape(answer.key));
+  if (location.hash === target) window.dispatchEvent(new HashChangeEvent("hashchange"));
+  else location.hash = target;
 }
 
-/** Lists the versions of a key with their diffs, newest first. */
-async function showHistory(place, key, newest) {
-  const list = h("ol", { className: "versions" });
-  fill(place, h("h3", {}, "History"), list);
-  let kv = newest ?? (await lastBefore(key));
-  if (kv === null) {
-    list.append(h("li", { className: "empty" }, "No history: the key never existed, or its history was compacted."));
-    return;
-  }
-  const more = h("li", {});
-  const step = async () => {
-    more.remove();
-    for (let shown = 0; kv !== null; shown++) {
-      if (shown === HISTORY_PAGE) {
-        list.append(fill(more, button("Older", step)));
-        return;
-      }
-      let before = null;
-      let end = kv.version === 1 ? "created" : "";
-      if (!end) {
-        try {
-          before = await api.read(key, kv.modified - 1);
-        } catch (error) {
-          if (!/compacted/.test(error.message)) throw error;
-          end = "older versions were compacted";
-        }
-      }
-      const [old, now] = [before ? decode(before.value) : "", decode(kv.value)];
-      list.append(
-        h(
-          "li",
-          {},
-          h("p", {}, h("strong", {}, `Revision ${kv.modified}`), ` version ${kv.version}, ${size(kv.value.length)}${end && `; ${end}`}`),
-          old === null || now === null ? h("p", { className: "empty" }, "Binary value.") : differences(old, now),
-        ),
-      );
-      kv = before;
-    }
-  };
-  await step();
-}
-
-/** Finds the last version of a deleted key by watching its retained history. */
-async function lastBefore(key) {
-  const stop = new AbortController();
-  let last = null;
-  const silence = () => new Promise((resolve) => setTimeout(resolve, SILENCE_MS, null));
-  for (let start = 1; ; ) {
-    try {
-      const next = await api.watch(key, "", start, stop.signal);
-      for (let events = await Promise.race([next(), silence()]); events; events = await Promise.race([next(), silence()])) {
-        for (const event of events) last = event.kind === "put" ? event : (event.before ?? last);
-      }
-      stop.abort();
-      return last;
-    } catch (error) {
-      if (!(error.compacted > start)) throw error;
-      start = error.compacted;
-    }
-  }
+async function putNew(answer) {
+  const key = unescape(answer.key);
+  const value = ENCODINGS[answer.encoding].parse(answer.value);
+  const lease = answer.ttl ? (await api.call("lease/grant", { TTL: answer.ttl })).ID : "";
+  const { done } = await api.create(key, value, lease);
+  if (done) return;
+  if (lease) await api.call("lease/revoke", { ID: lease });
+  throw new Error("This key already exists: nothing was changed.");
 }

@@ -3,14 +3,17 @@
 import * as api from "/console/api.js";
 import { count, encode, fromBase64, lasting, show } from "/console/bytes.js";
 import { clientLink } from "/console/clients.js";
-import { ask, button, fill, h, say } from "/console/dom.js";
+import { abridged, ask, button, fill, h, inBatches, say } from "/console/dom.js";
 import { link } from "/console/keys.js";
+import { keepCurrent } from "/console/refresh.js";
 
 const PAGE = 100;
 const AT_ONCE = 8;
 const KEYS_A_CALL = 1000;
 const MOST_CALLS = 10;
-const OF_LEASE = /\/([0-9a-f]{8,16})$/;
+const EVERY_MS = 5000;
+const OF_LEASE = /\/([0-9a-f]{1,16})$/;
+const MIN_GENERATED_DIGITS = 8; // of a lease ID that a server has chosen
 const NOT_FOUND = 5;
 const PERMISSION_DENIED = 7;
 const OUT_OF_RANGE = 11; // also the code for a compacted revision
@@ -27,8 +30,11 @@ export async function open(main, signal, parameters) {
   const table = h("tbody", {});
   const total = h("output", { className: "total" });
   const foot = h("p", {});
+  const extent = h("p", {});
+  const warning = h("div", {});
   main.append(
-    h("section", {}, h("h2", {}, "Locks and elections"), contests),
+    h("p", { className: "empty" }, `Listed at ${new Date().toLocaleTimeString("en-GB")}. `, button("Refresh", () => window.dispatchEvent(new HashChangeEvent("hashchange")))),
+    h("section", {}, h("h2", {}, "Locks and elections"), warning, contests, extent),
     h(
       "section",
       {},
@@ -38,59 +44,113 @@ export async function open(main, signal, parameters) {
       foot,
     ),
   );
-  const claims = new Map();
+  const names = new Set(); // of locks and elections
+  let mostNames = PAGE;
   let at = 0;
-  let unseen = null; // the key at which the search for leases resumes
+  let unreadable = 0; // leases with keys that the user may not read
+  let revoked = 0;
+  let unseen = "\0"; // the key at which the search resumes; null at the end
   let seen = 0;
+  let searchError = "";
+  let drawn = null;
 
-  /** Finds leases without listing them: lock and election keys end in their lease ID. */
+  /** Finds locks without a call for each lease: their keys end in their lease ID. */
   async function search() {
     for (let calls = 0; unseen !== null && calls < MOST_CALLS; calls++) {
       const { kvs, more } = await api.range(unseen, "\0", { limit: KEYS_A_CALL, keys_only: true }, signal);
-      for (const { key } of kvs) {
-        const [, id] = OF_LEASE.exec(key) ?? [];
-        if (id) all.add(BigInt.asIntN(64, BigInt(`0x${id}`)).toString());
+      for (const { key, lease } of kvs) {
+        const [, digits] = OF_LEASE.exec(key) ?? [];
+        if (!digits) continue;
+        const id = BigInt.asIntN(64, BigInt(`0x${digits}`)).toString();
+        if (lease === id || all.has(id)) names.add(key.slice(0, key.lastIndexOf("/")));
+        if (isTenant && (lease === id || digits.length >= MIN_GENERATED_DIGITS)) all.add(id);
       }
       seen += kvs.length;
       unseen = more ? `${kvs.at(-1).key}\0` : null;
     }
-    fill(total, `Searched ${unseen === null ? "all" : "the first"} ${count(seen)} keys. Other leases are shown with their keys on the Keys page.`);
   }
 
-  if (isTenant) {
-    unseen = "\0";
-    await search();
-  } else fill(total, `${count(all.size)} ${all.size === 1 ? "lease" : "leases"}`);
+  const hasReadAllLeases = () => !isTenant && at >= all.size && !unreadable;
 
-  async function load() {
-    fill(foot);
+  async function drawContests() {
+    const held = await readContests([...names].slice(0, mostNames), signal);
+    const isComplete = unseen === null || hasReadAllLeases();
+    const state = JSON.stringify([held.map(({ claimants, waiting }) => [claimants, waiting]), isComplete, at, seen, names.size, mostNames]);
+    if (state === drawn) return;
+    drawn = state;
+    const searched = [!isTenant && `${count(at - unreadable)} of ${count(all.size)} leases`, !searchError && `the first ${count(seen)} keys`].filter(Boolean).join(" and ");
+    const hiddenNames = names.size - mostNames;
+    fill(
+      extent,
+      hiddenNames > 0 && [button(`Show more locks (${count(hiddenNames)} left)`, () => ((mostNames += PAGE), drawContests())), " "],
+      !isComplete && [`There may be others: only ${searched} were searched. `, searchError || button("Search more keys", searchMore)],
+    );
+    if (held.length) await showContests(contests, held, signal);
+    else fill(contests, h("p", { className: "empty" }, isComplete && hiddenNames <= 0 ? "No active locks or elections." : "None found so far."));
+  }
+
+  async function searchMore() {
+    await search();
+    await (isTenant ? load() : drawContests());
+  }
+
+  function drawTotal() {
+    const number = all.size - revoked;
+    if (isTenant) fill(total, `Searched ${unseen === null ? "all" : "the first"} ${count(seen)} keys. Other leases are shown with their keys on the Keys page.`);
+    else fill(total, `${count(number)} ${number === 1 ? "lease" : "leases"}`, unreadable > 0 && `; ${count(unreadable)} are not shown, because you may not read their keys`);
+  }
+
+  async function onRevoked() {
+    revoked++;
+    drawTotal();
+    await drawContests();
+  }
+
+  async function loadLeases() {
     const ids = [...all].slice(at, at + PAGE);
-    at += ids.length;
     const found = await inParallel(ids, (id) => api.call("lease/timetolive", { ID: id, keys: true }, signal));
+    at += ids.length;
     for (const lease of found) {
+      if (lease === null) unreadable++;
       if (!lease || Number(lease.TTL ?? 0) < 0) continue; // expired since it was listed
-      const keys = (lease.keys ?? []).map(fromBase64);
+      const keys = (lease.keys ?? []).map(fromBase64).sort();
       for (const key of keys) {
         const name = key.slice(0, key.lastIndexOf("/"));
-        if (key === `${name}/${hex(lease.ID)}`) claims.set(name, [...(claims.get(name) ?? []), key]);
+        if (key === `${name}/${hex(lease.ID)}`) names.add(name);
       }
-      table.append(row(lease, keys, chosen));
+      table.append(row(lease, keys, chosen, onRevoked));
     }
-    if (at < all.size) fill(foot, button(`More (${count(all.size)} in total)`, load));
-    else if (unseen !== null) fill(foot, button("Search more keys", async () => (await search(), load())));
-    await showContests(contests, claims, signal);
+    drawTotal();
+    fill(foot, at < all.size && button(`More (${count(all.size)} in total)`, load));
   }
-  await load();
+
+  async function load() {
+    await loadLeases();
+    await drawContests();
+  }
+
+  if (isTenant) await search();
+  await loadLeases();
+  if (!isTenant && !hasReadAllLeases()) {
+    try {
+      await search();
+    } catch (error) {
+      if (signal.aborted) return;
+      searchError = `The keys cannot be searched: ${error.message}`;
+    }
+  }
+  await drawContests();
+  keepCurrent(warning, EVERY_MS, signal, drawContests);
 }
 
-function row(lease, keys, chosen) {
+function row(lease, keys, chosen, onRevoked) {
   const line = h(
     "tr",
     { className: lease.ID === chosen ? "chosen" : "" },
     h("th", { scope: "row", className: "number" }, hex(lease.ID)),
     h("td", { className: "number" }, `${lease.TTL ?? 0} s`),
     h("td", { className: "number" }, `${lease.grantedTTL ?? 0} s`),
-    h("td", {}, keys.slice(0, 5).map((key) => h("div", {}, h("a", { href: link(key) }, h("bdi", {}, show(key))))), keys.length > 5 && h("small", {}, `and ${count(keys.length - 5)} more`)),
+    h("td", {}, inBatches(keys, (key) => h("div", {}, h("a", { href: link(key) }, h("bdi", {}, show(key)))), 5)),
     h(
       "td",
       {},
@@ -100,6 +160,7 @@ function row(lease, keys, chosen) {
         await api.call("lease/revoke", { ID: lease.ID });
         line.remove();
         say("Lease revoked.", "good");
+        await onRevoked();
       }, { className: "danger" }),
     ),
   );
@@ -107,18 +168,16 @@ function row(lease, keys, chosen) {
 }
 
 /** Each contender for a lock or election puts the key NAME/LEASE. The oldest key wins. */
-async function showContests(place, claims, signal) {
-  const names = [...claims.keys()].slice(0, PAGE);
-  if (!names.length) {
-    fill(place, h("p", { className: "empty" }, "No active locks or elections."));
-    return;
-  }
+async function readContests(names, signal) {
   const contests = await inParallel(names, async (name) => {
     const { kvs, count: all, revision } = await api.range(`${name}/`, `${name}0`, { sort_target: "CREATE", sort_order: "ASCEND", limit: 20 }, signal);
     const claimants = kvs.filter((kv) => kv.lease && kv.key === `${name}/${hex(kv.lease)}`);
     return { name, claimants, waiting: all - (kvs.length - claimants.length) - 1, revision, duration: h("td", {}, "…"), client: h("div", {}) };
   });
-  const held = contests.filter((one) => one?.claimants.length);
+  return contests.filter((one) => one?.claimants.length);
+}
+
+async function showContests(place, held, signal) {
   fill(
     place,
     h(
@@ -137,14 +196,14 @@ async function showContests(place, claims, signal) {
               {},
               h("th", { scope: "row" }, h("bdi", {}, show(name))),
               h("td", {}, client, h("small", {}, "lease ", h("a", { href: link(holder.key) }, hex(holder.lease)))),
-              h("td", {}, h("bdi", {}, show(holder.value.slice(0, 100)))),
+              h("td", {}, abridged(holder.value, 100)),
               duration,
               h(
                 "td",
                 {},
                 waiting ? count(waiting) : "none",
-                next.length > 0 && h("ol", {}, next.map((kv) => h("li", {}, h("a", { href: link(kv.key) }, hex(kv.lease)), " ", h("bdi", {}, show(kv.value.slice(0, 100)))))),
-                waiting > next.length && h("small", {}, `and ${count(waiting - next.length)} more`),
+                next.length > 0 && h("ol", {}, next.map((kv) => h("li", {}, h("a", { href: link(kv.key) }, hex(kv.lease)), " ", abridged(kv.value, 100)))),
+                waiting > next.length && h("a", { href: `#/keys?${new URLSearchParams({ in: show(`${name}/`) })}` }, `and ${count(waiting - next.length)} more`),
               ),
             ),
           ),
@@ -220,6 +279,7 @@ function heldFor({ revision, isEarlier }, samples) {
   return `${isLonger ? "more than " : ""}${lasting(age)}`;
 }
 
+/** A result is null if the user lacks permission, and undefined if the item no longer exists. */
 async function inParallel(items, work) {
   const results = new Array(items.length);
   let next = 0;
@@ -230,7 +290,7 @@ async function inParallel(items, work) {
         results[at] = await work(items[at]);
       } catch (error) {
         if (error.code !== NOT_FOUND && error.code !== PERMISSION_DENIED) throw error;
-        results[at] = null; // deleted, or the user lacks permission
+        results[at] = error.code === PERMISSION_DENIED ? null : undefined;
       }
     }
   };

@@ -2,22 +2,29 @@
 
 import * as api from "/console/api.js";
 import { after, count, decode, read as unescape, show, size } from "/console/bytes.js";
-import { button, fill, h } from "/console/dom.js";
+import { abridged, button, fill, h } from "/console/dom.js";
 import { link } from "/console/keys.js";
 import { inactive } from "/console/keyspace.js";
 
 const KEPT = 5000;
 const SHOWN = 300;
+const SHOWN_CHARACTERS = 200;
+const RESOURCE_EXHAUSTED = 8;
 const RETRY_MS = 1000;
+const PROBE_EVERY_MS = 2000;
+const PROBE_TIMEOUT_MS = 5000;
 
 export async function open(main, signal, parameters) {
   const text = parameters.get("in") ?? "";
   const prefix = unescape(text);
   const input = h("input", { type: "search", id: "watched", value: text, placeholder: "all keys", spellcheck: false, autocapitalize: "off" });
-  const filter = h("input", { type: "search", id: "wanted", placeholder: "in key or value", spellcheck: false, oninput: () => draw() });
+  const filter = h("input", { type: "search", id: "wanted", value: parameters.get("search") ?? "", placeholder: "in key or value", spellcheck: false, oninput: () => (history.replaceState(null, "", viewOf(text)), draw()) });
+  const viewOf = (watched) => `#/live?${new URLSearchParams({ in: watched, ...(filter.value && { search: filter.value }) })}`;
+  const connection = h("div", { role: "alert" });
   const state = h("output", { className: "total" });
   const list = h("ol", { className: "events" });
-  const events = [];
+  let events = []; // oldest first, with the gaps between them
+  let mostShown = SHOWN;
   let seen = 0;
   let resume = null;
   let pausing = null;
@@ -34,7 +41,7 @@ export async function open(main, signal, parameters) {
     h("h1", {}, "Live"),
     h(
       "form",
-      { className: "toolbar", onsubmit: (event) => (event.preventDefault(), (location.hash = `#/live?${new URLSearchParams({ in: input.value })}`)) },
+      { className: "toolbar", onsubmit: (event) => (event.preventDefault(), (location.hash = viewOf(input.value))) },
       h("label", { htmlFor: "watched" }, "Prefix"),
       input,
       h("button", { type: "submit" }, "Watch"),
@@ -43,12 +50,24 @@ export async function open(main, signal, parameters) {
       filter,
       button("Clear", () => ((events.length = 0), draw())),
     ),
+    connection,
     state,
     list,
   );
 
-  const tell = (problem = "") =>
-    fill(state, problem || (pausing ? "Paused. New events are delivered when you resume." : `${count(seen)} events${events.length === KEPT ? `, the last ${count(KEPT)} retained` : ""}`));
+  const problems = { watch: "", probe: "" };
+  function report(source, problem) {
+    if (problems[source] === problem) return;
+    problems[source] = problem;
+    const cause = problems.probe || problems.watch;
+    fill(connection, cause && h("p", { className: "alarm" }, `Disconnected, so new events are not shown. Retrying … ${cause}`));
+  }
+  const tell = () => fill(state, pausing ? "Paused. New events are delivered when you resume." : `${count(seen)} events${events.length >= KEPT ? `, the last ${count(KEPT)} retained` : ""}`);
+  function markGap(text) {
+    events.push({ isGap: true, row: h("li", { className: "alarm" }, text) });
+    draw();
+  }
+  const older = h("li", {}, button("Show older events", () => ((mostShown += SHOWN), draw())));
   let drawing = false;
   function draw() {
     if (drawing) return;
@@ -56,25 +75,27 @@ export async function open(main, signal, parameters) {
     requestAnimationFrame(() => {
       drawing = false;
       const wanted = filter.value.toLowerCase();
-      const shown = [];
-      for (let at = events.length - 1; at >= 0 && shown.length < SHOWN; at--) {
-        const event = events[at];
-        if (!wanted || event.text.includes(wanted)) shown.push(event.row ?? (event.row = row(event)));
-      }
-      fill(list, shown, !shown.length && h("li", { className: "empty" }, events.length ? "No matching events." : "No events yet."));
+      const matching = events.filter((event) => event.isGap || !wanted || searchedText(event).includes(wanted)).reverse();
+      const rows = matching.slice(0, mostShown).map((event) => (event.row ??= row(event)));
+      const hidden = matching.slice(mostShown);
+      const hiddenGaps = hidden.filter((event) => event.isGap).map((gap) => gap.row);
+      fill(list, rows, hidden.length > hiddenGaps.length && older, hiddenGaps, !rows.length && h("li", { className: "empty" }, events.length ? "No matching events." : "No events yet."));
       tell();
     });
   }
 
   draw();
+  const denied = new AbortController();
+  probe(prefix, AbortSignal.any([signal, denied.signal]), (problem) => report("probe", problem));
   let start = 0;
   while (!signal.aborted) {
     try {
       const { revision } = await api.range(prefix || "\0", "", { count_only: true }, signal);
       // A cluster that was restored from a backup is below the revision at which the watch would resume.
+      if (start > revision + 1) markGap(`The cluster went back from revision ${start - 1} to ${revision}, as after a restore. Events may have been missed or undone.`);
       if (!start || start > revision + 1) start = revision + 1;
       const next = await api.watch(prefix || "\0", prefix ? after(prefix) : "\0", start, signal);
-      tell();
+      report("watch", "");
       for (let batch = await next(); batch; batch = await next()) {
         while (pausing) await pausing;
         if (signal.aborted) return;
@@ -82,27 +103,48 @@ export async function open(main, signal, parameters) {
         start = batch.at(-1).modified + 1;
         seen += batch.length;
         const time = new Date().toLocaleTimeString("en-GB");
-        for (const event of batch) events.push({ ...event, time, text: `${show(event.key)} ${decode(event.value.slice(0, 10_000)) ?? ""}`.toLowerCase() });
-        if (events.length > KEPT) events.splice(0, events.length - KEPT);
+        for (const event of batch) events.push({ ...event, time });
+        if (events.length > KEPT) events = events.filter((event, at) => event.isGap || at >= events.length - KEPT);
         draw();
       }
+      report("watch", "The server has ended the watch.");
     } catch (error) {
       if (signal.aborted) return;
       if (error.compacted) {
-        tell(`Events were missed: ${error.message}.`);
+        markGap(`Events were missed: revisions ${start} to ${error.compacted - 1} were compacted before they were delivered.`);
         start = error.compacted;
       } else if (error.code === 7) {
+        denied.abort();
+        fill(connection);
         fill(state);
         fill(list);
         throw error;
-      } else tell(`${inactive(error)?.textContent ?? error.message} Retrying …`);
+      } else report("watch", inactive(error)?.textContent ?? error.message);
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
 }
 
+/** Reads a key now and then, because a watch stays silent without a quorum, and while a proxy or kvorumctl reconnects. */
+async function probe(prefix, signal, report) {
+  for (;;) {
+    await api.pause(PROBE_EVERY_MS, signal);
+    if (signal.aborted) return;
+    const timeout = AbortSignal.timeout(PROBE_TIMEOUT_MS);
+    try {
+      await api.range(prefix || "\0", "", { count_only: true }, AbortSignal.any([signal, timeout]));
+      report("");
+    } catch (error) {
+      // The watch itself reports an inactive cluster, and a tenant over its rate limit is still connected.
+      if (signal.aborted || inactive(error) || error.code === RESOURCE_EXHAUSTED) report("");
+      else report(timeout.aborted ? "The cluster is not responding." : error.message);
+    }
+  }
+}
+
+const searchedText = (event) => (event.text ??= `${show(event.key)} ${decode(event.value) ?? ""}`.toLowerCase());
+
 function row(event) {
-  const text = event.kind === "delete" ? null : decode(event.value.slice(0, 300));
   const what = event.kind === "delete" ? "deleted" : event.before || event.version > 1 ? "changed" : "created";
   return h(
     "li",
@@ -111,6 +153,6 @@ function row(event) {
     h("span", { className: "what" }, what),
     h("a", { href: link(event.key) }, h("bdi", {}, show(event.key))),
     h("small", {}, `revision ${event.modified}${event.kind === "put" ? `, ${size(event.value.length)}` : ""}`),
-    event.kind === "put" && h("code", {}, text === null ? "binary" : show(event.value.slice(0, 200))),
+    event.kind === "put" && h("code", {}, abridged(event.value, SHOWN_CHARACTERS)),
   );
 }

@@ -154,9 +154,9 @@ function right({ kind, key, isPrefix }) {
 }
 
 async function asked(title, fields, yes, action) {
-  const answer = await ask(title, { fields, yes });
-  if (answer === null) return null;
-  const result = await action(answer);
+  let result;
+  const submit = async (answer) => (result = await action(answer));
+  if ((await ask(title, { fields, yes, submit })) === null) return null;
   say("Done.", "good");
   return result;
 }

@@ -1,0 +1,15 @@
+// Typed text that has not been saved. It outlasts a visit to another view and a new login, and stays in memory only.
+
+import * as api from "/console/api.js";
+
+const drafts = new Map();
+
+/** The current user's draft of this name. */
+export function draftOf(name) {
+  const id = JSON.stringify([api.user(), name]);
+  return { get: () => drafts.get(id), set: (draft) => drafts.set(id, draft), discard: () => drafts.delete(id) };
+}
+
+window.addEventListener("beforeunload", (event) => {
+  if (drafts.size) event.preventDefault();
+});
