@@ -67,6 +67,7 @@ def test_browser_logs_in_and_shows_clients_watches_limits_and_lock_holders(site,
         page.keyboard.press("Enter")
         page.get_by_text("root was created without a password").wait_for()
 
+        page.get_by_role("dialog").get_by_role("button", name="Cancel").click()
         page.get_by_role("link", name="Keyspaces").click()
         page.get_by_role("row").filter(has_text="500 requests/s").filter(has_text="90 min").wait_for()
         page.get_by_role("row").filter(has_text="bank").filter(has_text="no auto-compaction").wait_for()
