@@ -28,7 +28,8 @@ OPTIONAL = {
     "own load": "/proc/self/statm /proc/self/schedstat",
     "processes": "/proc/*/stat /proc/*/status /proc/*/limits /proc/*/cmdline /proc/self/cmdline /proc/net",
     "threads": "/proc/*/task /proc/*/task/* /proc/*/task/*/children",
-    "procfs": "/proc",
+    "installer": "/proc/*/fd /proc/sys/net/ipv4/ip_unprivileged_port_start",
+    "procfs": "/proc /proc/*",
 }
 ALL_OPTIONAL = " ".join(OPTIONAL.values()).split()
 
@@ -41,10 +42,10 @@ BASELINE = {
     "ftruncate getegid geteuid getgroups getpgid getpid getppid kill killpg listdir lseek name open path "
     "pathsep pipe pread pwrite read register_at_fork rename scandir sep set_blocking set_inheritable stat "
     "stat_result strerror sync sysconf uname unlink urandom waitpid walk write "
-    "X_OK defpath getgrouplist umask",
+    "ST_RDONLY X_OK defpath getgrouplist umask",
     "socket": "AF_INET AF_INET6 AF_UNIX IPPROTO_IPV6 IPPROTO_TCP IPV6_V6ONLY MSG_DONTWAIT MSG_PEEK SHUT_RD "
     "SHUT_RDWR SHUT_WR SOCK_CLOEXEC SOCK_DGRAM SOCK_RAW SOCK_STREAM SOL_SOCKET SocketType "
-    "create_connection gaierror getaddrinfo gethostbyaddr gethostname inet_ntoa inet_ntop inet_pton "
+    "create_connection gaierror getaddrinfo gethostbyaddr gethostbyname gethostname inet_ntoa inet_ntop inet_pton "
     "recv_fds send_fds socket socketpair",
     "fcntl": "F_DUPFD_CLOEXEC LOCK_EX LOCK_NB LOCK_SH LOCK_UN fcntl ioctl",
     "ssl": "CERT_NONE CERT_REQUIRED MemoryBIO PEM_cert_to_DER_cert PROTOCOL_TLS_CLIENT PROTOCOL_TLS_SERVER "
