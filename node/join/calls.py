@@ -33,17 +33,22 @@ async def send_all(calls: Iterable[Call], tls: PeerTls, context: ssl.SSLContext)
     return await asyncio.gather(*(_send(call, tls, context) for call in calls))
 
 
+def _timeout_s(method: str) -> float:
+    if method == JOIN_REQUEST:
+        return 2 * TIMEOUT_S
+    if method in (JOIN_UPLOAD, JOIN_SEND):
+        return TIMEOUT_S + UPLOAD_TIMEOUT_S
+    return TIMEOUT_S
+
+
 async def _send(call: Call, tls: PeerTls, context: ssl.SSLContext) -> JoinResponse | JoinStatus | str:
     is_request = call.method == JOIN_REQUEST
-    upload_s = UPLOAD_TIMEOUT_S if call.method in (JOIN_UPLOAD, JOIN_SEND) else 0
     try:
         channel = peer_channel(call.url, tls, context=context)
     except (ValueError, OSError) as error:
         return str(error)
     try:
-        reply = await channel.unary(
-            call.method, call.request.SerializeToString(), None, TIMEOUT_S * (1 + is_request) + upload_s
-        )
+        reply = await channel.unary(call.method, call.request.SerializeToString(), None, _timeout_s(call.method))
         return JoinResponse.FromString(reply) if is_request else JoinStatus.FromString(reply)
     except DecodeError:
         return "the response is malformed"

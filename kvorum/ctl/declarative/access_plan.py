@@ -99,7 +99,10 @@ class AccessPlanner:
                 self._add(change, Stage.REVOKE, SetPermission(name, scope, None, old))
 
     def _scope_error(self, scope: Scope) -> str | None:
-        """It is checked only for a grant, because an exported role may have an empty range from an old etcd."""
+        """Returns why the scope cannot be granted, or None.
+
+        It is checked only for a grant, because an exported role may have an empty range from an old etcd.
+        """
         if not scope.key:
             return "the key is empty; with `prefix: true`, that selects all keys"
         if scope.range_end not in (b"", FROM_KEY) and scope.range_end <= scope.key:

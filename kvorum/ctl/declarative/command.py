@@ -80,7 +80,8 @@ async def apply(context: OperatorContext) -> None:
     is_applied = not (flags["dry-run"] or flags["check"])
     if is_applied:
         await _execute(connection.cluster, plan)
-    if names := ", ".join(_abridged(list(map(quoted, connection.cluster.added_without_roles)), MAX_WARNINGS)):
+    if added := [quoted(name) for name in connection.cluster.added_without_roles]:
+        names = ", ".join(_abridged(added, MAX_WARNINGS))
         context.host.log(f"Warning: a server is older than 0.33.0, so watches may have ended for {names}")
     has_stored_settings = is_applied and plan.steps[Stage.CLUSTER]  # which has reported the overrides
     if declaration.cluster.lines and connection.default is not None and not has_stored_settings:
@@ -129,7 +130,10 @@ def _callers(session: Session, state: State) -> frozenset[str]:
 
 
 def _token_owners(token: str, state: State) -> list[str]:
-    """A simple token does not contain a name, so it may belong to any user with the root role."""
+    """Returns the users to whom the token may belong.
+
+    A simple token does not contain a name, so it may belong to any user with the root role.
+    """
     import jwt  # a large import
 
     with suppress(jwt.InvalidTokenError):

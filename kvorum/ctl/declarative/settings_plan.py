@@ -176,7 +176,9 @@ def _differences(current: KeyspaceSettings, wanted: KeyspaceSettings) -> Keyspac
     changed = {}
     for field, value in _present(wanted).items():
         old = getattr(current, field)
-        if set(value) != set(old) if field in IDENTITY_FIELDS.values() else value != old:
+        is_unordered = field in IDENTITY_FIELDS.values()
+        differs = set(value) != set(old) if is_unordered else value != old
+        if differs:
             changed[field] = value
     if changed.keys() & _RETENTIONS:
         changed |= {field: getattr(wanted, field) for field in _RETENTIONS}

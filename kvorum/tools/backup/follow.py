@@ -339,7 +339,10 @@ class ContinuousBackup:
                 poll = await self._open(cluster)
 
     def _record_tombstones(self, cluster: Cluster, writer: Writer) -> None:
-        """They have no history: a cluster that is restored to any moment must not create what now lives elsewhere."""
+        """Stores the cluster's current tombstones in the backup's index.
+
+        They have no history: a cluster that is restored to any moment must not create what now lives elsewhere.
+        """
         if (tombstones := cluster.tombstones) != list(writer.index.tombstones):
             del writer.index.tombstones[:]
             writer.index.tombstones.extend(tombstones)

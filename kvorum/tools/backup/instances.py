@@ -85,7 +85,10 @@ class Instance:
             self.state = State.RUNNING
 
     def _may_take_over(self, newest: layout.Committed) -> bool:
-        """After a wait, only the silence counts, so that two instances with one name do not keep fencing each other."""
+        """Returns whether this instance may write the manifest after `newest`.
+
+        After a wait, only the silence counts, so that two instances with one name do not keep fencing each other.
+        """
         name = self.backup.settings.name
         if not name:
             return True
@@ -109,14 +112,18 @@ class Instance:
             self.state = State.WAITING
             text = f"Warning: {self._obstacle}" if reason else f"Waiting while {writer} writes the backup"
             if text != logged:
-                log(logged := text)
+                log(text)
+                logged = text
             if not reason and polled_at - known_since >= silence_s(active):
                 log(f"Taking over from {writer}, which has committed nothing for {polled_at - known_since:.0f} s")
                 return sequence
             await asyncio.sleep(POLL_S)
 
     async def _read_newest(self) -> tuple[int, WriterSettings]:
-        """Raises BackupError if the backup has vanished, since a new one would hide that."""
+        """Returns the newest manifest's sequence, and the settings of its writer.
+
+        Raises BackupError if the backup has vanished, since a new one would hide that.
+        """
         sequence = await manifests.newest_sequence(self._objects)
         if sequence:
             with suppress(MissingObject):  # The writer may have deleted it since.

@@ -26,7 +26,7 @@ TEMPORARY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHA
 
 
 def init(invocation: Invocation) -> None:
-    """Only a waiting member has the method, so UNIMPLEMENTED means that the endpoint serves a cluster."""
+    """Creates a cluster of the waiting members: an empty one, or one with the data of a backup or of etcd."""
     invocation.require_arguments(0, "cluster init takes no arguments")
     reject_keyspace(invocation.flags)
     if "from" in invocation.flags.changed:
@@ -47,6 +47,10 @@ def init(invocation: Invocation) -> None:
 
 
 def _init_empty(invocation: Invocation) -> None:
+    """Creates an empty cluster, unless one exists.
+
+    Only a waiting member has the method, so UNIMPLEMENTED means that the endpoint serves a cluster.
+    """
     session = Session(invocation)
     client = session.unauthenticated_client  # no user exists yet
     deadline = time.monotonic() + invocation.flags["wait"] / 1e9

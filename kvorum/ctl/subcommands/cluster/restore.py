@@ -31,6 +31,7 @@ from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest, RestoreResponse, Upl
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, RestoreRecord
 from kvorum.pb.rpc_pb2 import AlarmType, Member, MemberListRequest
 from kvorum.tools.replication import recovery
+from kvorum.tools.replication.standby import results
 from kvorum.tools.replication.standby.switch import CONCURRENCY, Inventory
 from kvorum.tools.source.interfaces import TransientError
 from kvorum.tools.source.operator_client import OperatorClient
@@ -43,7 +44,6 @@ CALL_TIMEOUT_S: Final = 120.0
 """A chunk may have to cross a slow link."""
 POLL_S: Final = 0.2
 
-DEFAULT_KEYSPACE: Final = "(default)"
 REPEAT: Final = "It is safe to repeat this command."
 
 
@@ -59,7 +59,7 @@ class WaitingMembers:
         self._wait_s = wait_s
 
     async def call(self, method: api.Method[Any, RestoreResponse], request: Any) -> RestoreResponse:
-        """Raises ClusterRuns and CommandFailed."""
+        """Returns the member's response. Raises ClusterRuns and CommandFailed."""
         deadline, reported = time.monotonic() + self._wait_s, ""
         timeout_s = CALL_TIMEOUT_S if method is UPLOAD or request.from_etcd else MIN_TIMEOUT_S
         while True:
@@ -144,7 +144,10 @@ def _check_flags(context: OperatorContext) -> None:
 
 
 def _plan(context: OperatorContext, snapshot: Snapshot, contents: Contents, source_id: bytes) -> RestorePlan:
-    """Raises CommandFailed if the command could not finish after the commit, or the clock is wrong."""
+    """Returns how the members must restore the snapshot.
+
+    Raises CommandFailed if the command could not finish after the commit, or the clock is wrong.
+    """
     flags, now_ms = context.flags, context.host.now_ms()
     if contents.has_auth and context.session.user is None and not flags["cert"]:
         raise CommandFailed("the source has authentication: pass --user=root, or root's certificate")
@@ -191,7 +194,7 @@ async def _confirm_activation(context: OperatorContext, entries: Sequence[Catalo
 
 
 def _names(entries: Sequence[CatalogEntry]) -> str:
-    return ", ".join(entry.name or DEFAULT_KEYSPACE for entry in entries)
+    return ", ".join(entry.name or results.DEFAULT for entry in entries)
 
 
 async def wait_for_members(context: OperatorContext, source_id: bytes, wait_s: float) -> Sequence[Member]:
@@ -274,7 +277,8 @@ def _show(
     activated: Sequence[CatalogEntry],
     is_new: bool,
 ) -> None:
-    names, cluster_id = sorted(member.name for member in members), f"{cluster.header.cluster_id:x}"
+    names = sorted(member.name for member in members)
+    cluster_id = f"{cluster.header.cluster_id:x}"
     kind = "replica" if cluster.entry.state == CatalogEntry.REPLICA else "cluster"
     subject = f"{kind} {cluster_id} of {', '.join(names)}"
     text = f"Restored {subject} at revision {cluster.header.revision}\n"
