@@ -341,7 +341,8 @@ class Driver:
         if self._joining is not None:
             self._joining.tick(node)
         self._reconfiguration.expire_transfers(node)
-        self._retention.tick(progress.match for progress in node.progress.values() if node.is_leader)
+        matches = [progress.match for progress in node.progress.values()] if node.is_leader else []
+        self._retention.tick(matches, self._delivery.applied_index)
         self._persist_membership_commit()
         if self._reconfiguration.should_exit:
             self._lifecycle.on_removed()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
 from typing import Final
@@ -155,8 +155,13 @@ class Retention:
     def on_sent(self, member: int) -> None:
         self._checkpoints.end_transfer(member, self._now())
 
-    def tick(self, matches: Iterable[int]) -> None:
-        """Removes unused checkpoints, and segments if disk space is short. `matches` are a leader's match indexes."""
+    def tick(self, matches: Sequence[int], applied_index: int) -> None:
+        """Frees cached entries that every reader has, unused checkpoints, and segments if disk space is short.
+
+        `matches` are a leader's match indexes. A follower that lags or is down keeps its entries cached, up to the
+        cache's limit, so that the leader need not read them from the WAL when it returns.
+        """
+        self._log.evict_through(min([applied_index, *matches]))
         # Members that join after --force-new-cluster get a snapshot, since release 0.31 cannot apply its revision bump.
         self.storage.compact(self._reconfiguration.membership.bump_index)
         if self._log.lacks_space or not self._log.keeps_spare:

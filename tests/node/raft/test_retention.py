@@ -1,6 +1,7 @@
 """The WAL's size is bounded even if it holds far fewer entries than --snapshot-count."""
 
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
@@ -128,3 +129,44 @@ def test_log_is_not_compacted_past_a_checkpoint_that_is_being_created(tmp_path):
         leader.send_control(Kind.CHECKPOINT, CHECKPOINT.pack(1, index, leader.wal.last_term, 4) + b"path" + members)
         group.tick(3)
         assert leader.wire.snapshots
+
+
+def count_segment_reads(member, monkeypatch):
+    reads = Mock(wraps=member.wal._read_span)
+    monkeypatch.setattr(member.wal, "_read_span", reads)
+    return reads
+
+
+def test_cache_drops_entries_that_apply_and_all_followers_have(tmp_path, monkeypatch):
+    with closing(Group(tmp_path)) as group:
+        leader = group.elect(A)
+        reads = [count_segment_reads(group[member], monkeypatch) for member in MEMBERS]
+        for _ in range(3):
+            leader.propose(proposal(100))
+            group.tick(2)
+        assert [group[member].wal._cache.size_bytes for member in MEMBERS] == [0, 0, 0]
+        assert [member_reads.call_count for member_reads in reads] == [0, 0, 0]
+        last = leader.wal.last_index
+        assert leader.wal.read(last, last + 1, KIB)[0][3] == leader.entries()[-1][3]
+
+
+def test_cache_keeps_entries_that_apply_has_not_executed(tmp_path):
+    with closing(Group(tmp_path)) as group:
+        group.elect(A).propose(proposal(100))
+        group.tick(2, stalled=[C])
+        assert [group[member].wal._cache.size_bytes > 0 for member in MEMBERS] == [False, False, True]
+
+
+def test_returning_follower_catches_up_from_the_cache(tmp_path, monkeypatch):
+    with closing(Group(tmp_path)) as group:
+        leader = group.elect(A)
+        reads = count_segment_reads(leader, monkeypatch)
+        group.network.partitioned = {C}
+        for _ in range(3):
+            leader.propose(proposal(100))
+            group.tick()
+        group.network.partitioned = set()
+        group.tick(5)
+        assert group[C].wal.last_index == leader.wal.last_index
+        assert reads.call_count == 0
+        assert leader.wal._cache.size_bytes == 0
