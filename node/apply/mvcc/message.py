@@ -110,11 +110,11 @@ class HeaderEncoder:
         number = varint(revision)
         return self._prefixes[len(number)] + number + self._suffix
 
-    def put_txn_response(self, revision: int) -> bytes:
-        """The TxnResponse of a transaction that succeeded with one plain put."""
+    def put_txn_response(self, revision: int, succeeded: bytes, puts: int) -> bytes:
+        """The TxnResponse of a branch with that many plain puts. `succeeded` is the encoded field."""
         number = varint(revision)
         size = len(number)
-        return b"".join((self._prefixes[size], number, self._suffix, _PUT_IN_TXN[size], number))
+        return b"".join((self._prefixes[size], number, self._suffix, succeeded, (_PUT_IN_TXN[size] + number) * puts))
 
     @staticmethod
     def inner(revision: int) -> bytes:
@@ -125,5 +125,5 @@ class HeaderEncoder:
 
 INNER_TXN_HEADER: Final = b"\n\0"  # present and empty (T26)
 
-# `succeeded`, then ResponseOp, PutResponse and its header up to the revision, by the size of the revision's varint.
-_PUT_IN_TXN: Final = [bytes((0x10, 1, 0x1A, size + 5, 0x12, size + 3, 0x0A, size + 1, 0x18)) for size in range(11)]
+# ResponseOp, PutResponse and its header up to the revision, by the size of the revision's varint.
+_PUT_IN_TXN: Final = [bytes((0x1A, size + 5, 0x12, size + 3, 0x0A, size + 1, 0x18)) for size in range(11)]

@@ -4,7 +4,7 @@ Writes execute in memory and are immediately visible to reads; `commit` writes t
 atomically. A failed commit loses nothing: it can be retried, and reads continue meanwhile.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from struct import Struct
@@ -13,6 +13,7 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
+from kvorum.node.apply.mvcc import plain_txn
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.current import CachePool, CurrentKeys
 from kvorum.node.apply.mvcc.database import Cursor, Database, HistoryView, Position
@@ -50,6 +51,7 @@ from kvorum.pb.rpc_pb2 import (
     HashKVRequest,
     PutRequest,
     RangeRequest,
+    RequestOp,
     TxnRequest,
 )
 from kvorum.pb.varint import TABLE_SIZE, VARINT, varint
@@ -214,8 +216,11 @@ class Store:
         self, request: bytes, responds: bool = True, progress: bytes = b"", *, postpones: bool = False
     ) -> Reply:
         """With `postpones`, the steps may return an `UnfinishedResponse`."""
+        message = TxnRequest.FromString(request)
+        if not progress and (response := self._run_plain_txn(message, len(request))):
+            return response
         txn = WriteTxn(self.mvcc, responds, progress, postpones=postpones)
-        return self._begin(txn, run_txn(txn, TxnRequest.FromString(request)))
+        return self._begin(txn, run_txn(txn, message))
 
     def begin_delete_keys(self, keys: Iterable[bytes], progress: bytes = b"") -> Reply:
         """Deletes live keys in key order. The response is a header."""
@@ -259,15 +264,33 @@ class Store:
     def guarded_put(self, fields: GuardedPut) -> bytes | None:
         """The TxnResponse if the put succeeds; otherwise None, and `txn` gives the response or the error."""
         key, mod_revision, value, lease = fields
-        mvcc = self.mvcc
-        previous = mvcc.current.get(key)
-        if mod_revision != (0 if previous is None else previous[2]) or (lease and not mvcc.leases.exists(lease)):
+        previous = self.mvcc.current.get(key)
+        if mod_revision != (0 if previous is None else previous[2]):
             return None
-        revision = mvcc.revision + 1
-        kv = mvcc.put(key, value, lease, revision, 0, previous)
-        mvcc.revision = revision
-        self._events.append((revision, [(False, key, kv, None if previous is None else previous[0])]))
-        return self._headers.put_txn_response(revision)
+        return self._put_all(plain_txn.SUCCEEDED, ((key, value, lease),))
+
+    def _run_plain_txn(self, request: TxnRequest, request_bytes: int) -> bytes | None:
+        """Returns the TxnResponse, if the fast path can execute the transaction."""
+        branch = plain_txn.choose_branch(self.mvcc, request, request_bytes)
+        if branch is None:
+            return None
+        succeeded, operations = branch
+        if puts := plain_txn.decode_puts(operations):
+            return self._put_all(succeeded, puts)
+        return self._get_all(succeeded, operations)
+
+    def _get_all(self, succeeded: bytes, operations: Sequence[RequestOp]) -> bytes | None:
+        responses = plain_txn.get_all(self.mvcc, operations)
+        return None if responses is None else self.header() + succeeded + responses
+
+    def _put_all(self, succeeded: bytes, puts: Sequence[plain_txn.PlainPut]) -> bytes | None:
+        """Executes a branch of plain puts, and returns the TxnResponse. Returns None if a lease is missing."""
+        changes = plain_txn.put_all(self.mvcc, puts)
+        if changes is None:
+            return None
+        revision = self.mvcc.revision
+        self._events.append((revision, changes))
+        return self._headers.put_txn_response(revision, succeeded, len(puts))
 
     def delete_keys(self, keys: Iterable[bytes]) -> bool:
         """Deletes the existing keys in one transaction, in the given order; returns whether any existed.
@@ -360,6 +383,11 @@ class Store:
                 b" \x01",
             )
         )
+
+    def read_plain_txn(self, request: bytes) -> bytes | None:
+        """Returns the TxnResponse of a read-only transaction, if the fast path can serve it."""
+        branch = plain_txn.choose_branch(self.mvcc, TxnRequest.FromString(request), len(request))
+        return None if branch is None else self._get_all(*branch)
 
     def begin_range(self, request: bytes, *, may_refer: bool = False) -> bytes | SlicedRead:
         """As `range`, but a long one as a `SlicedRead`, to be stepped while others are served.

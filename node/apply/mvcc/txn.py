@@ -218,9 +218,9 @@ class UnfinishedResponse(list[bytes]):
             if isinstance(part, bytes):
                 pieces.append(part)
             elif isinstance(part.body, list):
-                pieces += _response_op(b'"', (yield from self._encode(part.body)))
+                pieces += response_op(b'"', (yield from self._encode(part.body)))
             else:
-                pieces += _response_op(b"\n", (yield from self._read(part.body, part.changes)))
+                pieces += response_op(b"\n", (yield from self._read(part.body, part.changes)))
         return pieces
 
     def _read(self, request: RangeRequest, changes: int) -> Steps[list[bytes]]:
@@ -357,7 +357,7 @@ def _execute(txn: WriteTxn, path: TxnPath, skips: Iterator[bool]) -> Steps[list[
             parts.append(body)
             rows = 1
         else:
-            parts += _response_op(tag, body)
+            parts += response_op(tag, body)
             body_bytes = sum(map(len, body))
             total_bytes += body_bytes
             size_bytes += body_bytes
@@ -370,7 +370,7 @@ def _is_encoded(parts: list[_Part]) -> TypeGuard[list[bytes]]:
     return _Postponed not in map(type, parts)
 
 
-def _response_op(tag: bytes, body: list[bytes]) -> list[bytes]:
+def response_op(tag: bytes, body: list[bytes]) -> list[bytes]:
     """One element of a TxnResponse's `responses`. `tag` is that of the ResponseOp's field."""
     body_bytes = sum(map(len, body))
     size = varint(body_bytes)

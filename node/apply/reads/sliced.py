@@ -209,6 +209,8 @@ class SlicedReads:
         """The response to a read-only transaction, or None if it follows later."""
         self._metrics.read_txns += 1
         store = request.keyspace.store
+        if response := store.read_plain_txn(request.body):
+            return response
         txn = TxnRead(store.mvcc, request.body, store.header())
         while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= LARGE_REPLY_BYTES:
             if (reply := txn.step(SLICE_ROWS)) is not None:

@@ -15,9 +15,8 @@ from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.spans import held_bytes
 from kvorum.node.apply.mvcc.state import MvccState
 from kvorum.node.apply.mvcc.steps import Steps, Work, advance
-from kvorum.node.apply.mvcc.txn import check_txn_revision
+from kvorum.node.apply.mvcc.txn import check_txn_revision, response_op
 from kvorum.pb.rpc_pb2 import RequestOp, TxnRequest
-from kvorum.pb.varint import varint
 
 
 class TxnRead(SlicedRead):
@@ -100,9 +99,7 @@ class TxnRead(SlicedRead):
                     reads[0].hold_at_most(max(0, self._free_bytes))
             size_bytes = sum(map(len, response))
             self._done_bytes += size_bytes
-            size = varint(size_bytes)
-            # responses (3): a ResponseOp with response_range (1)
-            self._parts += (b"\x1a" + varint(1 + len(size) + size_bytes) + b"\n" + size, *response)
+            self._parts += response_op(b"\n", response)
         return None if reads else self._parts
 
 

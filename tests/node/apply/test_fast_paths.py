@@ -10,9 +10,9 @@ from kvorum.node.apply.machine import keyspace_machine
 from kvorum.node.apply.machine.auth import authorizer
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
-from kvorum.node.apply.mvcc import store
+from kvorum.node.apply.mvcc import plain_txn, store
 from kvorum.node.apply.mvcc.pointers import HISTORY_ROW
-from kvorum.node.apply.reads import dispatch
+from kvorum.node.apply.reads import dispatch, sliced
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
 from kvorum.node.links.frames import Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import (
@@ -114,6 +114,34 @@ def test_every_read_operation_has_a_handler(members):
     assert set(members[0].shell.components.reads._handlers) == {op for op in Op if op >= Op.RANGE} - {Op.MOVE_LEADER}
 
 
+def random_put(rng, _member, key):
+    options = [{}] * 12 + [{"lease": 1}, {"lease": 99}, {"prev_kv": True}, {"ignore_lease": True}]
+    value = b"v" * rng.choice((0, 1, 1, 200, 3000))
+    return rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value, **rng.choice(options)))
+
+
+def random_get(rng, member, key):
+    """Mostly a plain get, at the current revision or near it."""
+    current = member.machine.default.store.revision
+    revision = rng.choice((0, 0, 0, current, current - rng.randrange(8), current + 1, 1, -1))
+    options = [{}] * 12 + [{"serializable": True}] * 6
+    options += [{"keys_only": True}, {"count_only": True}, {"range_end": b"5"}, {"min_mod_revision": current}]
+    return rpc.RequestOp(request_range=rpc.RangeRequest(key=key, revision=revision, **rng.choice(options)))
+
+
+def random_txn(rng, member, random_operation):
+    """A transaction as STM sends them, or nearly so."""
+    keys = [b"%d" % number for number in rng.sample(range(10), rng.randrange(4))]
+    unchanged = {"target": "MOD", "result": "LESS", "mod_revision": member.machine.default.store.revision}
+    conditions = [unchanged] * 6 + [{**unchanged, "range_end": b"9"}, {"target": "VALUE", "value": b"v"}]
+    compares = [rpc.Compare(key=key, **rng.choice(conditions)) for key in keys if rng.random() < 0.5]
+    success, failure = (
+        [operation(rng, member, key) for key in keys]
+        for operation in (random_operation, rng.choice((random_get, random_operation)))
+    )
+    return rpc.TxnRequest(compare=compares, success=success, failure=failure)
+
+
 def random_write(rng, member):
     key = b"%d" % rng.randrange(10)
     put = rpc.PutRequest(key=key, value=b"v", lease=rng.choice((0, 0, 1)), prev_kv=rng.random() < 0.2)
@@ -124,7 +152,9 @@ def random_write(rng, member):
         failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=key))] * rng.randrange(2),
     )
     alarm = rpc.AlarmRequest(action=rng.choice(("ACTIVATE", *["DEACTIVATE"] * 4)), alarm="NOSPACE", memberID=1)
-    return rng.choices((random_request(rng), put, guarded, rpc.DeleteRangeRequest(key=key), alarm), (6, 2, 5, 2, 1))[0]
+    commit = random_txn(rng, member, random_put)
+    requests = random_request(rng), put, guarded, commit, rpc.DeleteRangeRequest(key=key), alarm
+    return rng.choices(requests, (6, 2, 5, 5, 2, 1))[0]
 
 
 def execute_random_writes(member):
@@ -143,7 +173,12 @@ def unshared_execution(patch):
     patch.setattr(StateMachine, "_execute_unshared", lambda _self, _data, offset, *_: offset)
 
 
+def plain_transactions(patch):
+    patch.setattr(plain_txn, "choose_branch", lambda *_: None)
+
+
 def guarded_put(patch):
+    plain_transactions(patch)
     for module in (keyspace_machine, authorizer):
         patch.setattr(module, "parse_guarded_put", lambda _body: None)
 
@@ -165,7 +200,9 @@ def single_key_delete(patch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("turn_off", [unshared_execution, guarded_put, authorized_put, single_key_delete])
+@pytest.mark.parametrize(
+    "turn_off", [unshared_execution, plain_transactions, guarded_put, authorized_put, single_key_delete]
+)
 def test_fast_write_gives_the_responses_events_and_rows_of_the_general_path(members, monkeypatch, turn_off):
     fast = execute_random_writes(members[0])
     turn_off(monkeypatch)
@@ -181,3 +218,25 @@ def test_point_lookups_give_the_response_of_a_scan(members, monkeypatch):
     fast = [member.read(b"", *read) for read in reads]
     monkeypatch.setattr("kvorum.node.apply.mvcc.ranges._MAX_POINT_LOOKUPS", 0)
     assert [member.read(b"", *read) for read in reads] == fast
+
+
+def read_random_txns(member):
+    rng, responses = random.Random(1), []
+    for number in range(1, 150):
+        member.call(b"", random_txn(rng, member, random_put), rpc.DeleteRangeRequest(key=b"%d" % rng.randrange(30)))
+        if number % 10 == 0:
+            member.call(b"", rpc.CompactionRequest(revision=member.machine.default.store.revision - 1))
+        for _ in range(5):
+            request = random_txn(rng, member, random_get)
+            responses.append(member.read(b"", Op.TXN_READ, request.SerializeToString()))
+    return responses
+
+
+@pytest.mark.slow
+def test_plain_gets_of_a_transaction_give_the_responses_of_the_general_path(members, monkeypatch):
+    general_reads = Mock(wraps=sliced.TxnRead)
+    monkeypatch.setattr(sliced, "TxnRead", general_reads)
+    fast = read_random_txns(members[0])
+    assert 0.2 < general_reads.call_count / len(fast) < 0.8, "both paths must be used"
+    plain_transactions(monkeypatch)
+    assert read_random_txns(members[1]) == fast
