@@ -4,17 +4,19 @@ import random
 import threading
 from collections.abc import Callable
 from copy import deepcopy
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvorum.node.raft.core.messages import Entry, HardState
+from kvorum.node.raft.wal import zeros
 from kvorum.node.raft.wal.errors import LogDamaged
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.node.raft.wal.record import SnapshotRecord
 from kvorum.node.raft.wal.replay import NO_HARD_STATE, NO_SNAPSHOT
-from tests.node.raft.simulated_disk import SimulatedDisk
+from tests.node.raft.simulated_disk import SECTOR_BYTES, SimulatedDisk
 from tests.node.raft.wal_logs import METADATA, all_entries, content, create, entry, reopen, segment_names
 from tests.seeds import rounds
 from tests.waiting import DEADLINE_S
@@ -207,6 +209,21 @@ steps = st.lists(
 def test_power_loss_preserves_synced_records_and_prefix_of_unsynced_ones(
     script: list[tuple[str, int, int]], seed: int
 ) -> None:
+    check_crashes(script, seed)
+
+
+@pytest.mark.slow
+@settings(max_examples=rounds(400), deadline=None)
+@given(steps, st.integers(0, 2**32))
+def test_power_loss_with_zeros_ahead_preserves_the_same_records(script: list[tuple[str, int, int]], seed: int) -> None:
+    with (
+        mock.patch.multiple(zeros, MIN_SMALL_APPENDS=1, AHEAD_BYTES=2 * SECTOR_BYTES),
+        mock.patch("kvorum.node.raft.wal.log.BLOCK_BYTES", SECTOR_BYTES),
+    ):
+        check_crashes(script, seed)
+
+
+def check_crashes(script: list[tuple[str, int, int]], seed: int) -> None:
     random_source = random.Random(seed)
     disk, history = SimulatedDisk(), History()
     log, term = create(disk), 1
