@@ -348,6 +348,14 @@ class Driver:
             self._lifecycle.on_removed()
         self._process_ready()
 
+    @property
+    def needs_frequent_ticks(self) -> bool:
+        """False for the idle leader of a cluster of one, which has no heartbeat to send and no election to await."""
+        node = self._lifecycle.active_node
+        if node is None or not (node.is_leader and node.is_single_member()):
+            return True
+        return self._proposer.has_queued or self._writer.is_blocked or self._delivery.applied_index < node.last_index
+
     def _on_applied(self, member: int, index: int) -> None:
         self._stall_detector.on_peer_applied(member, index)
         self._capability_gate.on_probe_response(member)

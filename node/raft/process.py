@@ -37,13 +37,11 @@ from kvorum.node.raft.snapshots.receiver import LogPosition, SnapshotReceiver
 from kvorum.node.raft.snapshots.sender_pool import SenderPool
 from kvorum.node.raft.snapshots.thread import WorkerThread
 from kvorum.node.raft.start import Stopped, open_log
+from kvorum.node.raft.ticker import Ticker
 from kvorum.node.raft.wal.activity import DiskActivity
 from kvorum.node.raft.wal.errors import LogDamaged, LogUnreadable
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.server.http_access import HttpAccess, one_of
-
-LATE_TICKS: Final = 2
-"""A heartbeat this many intervals late is logged: the machine is overloaded or the timeouts are too short."""
 
 
 class LogThreads:
@@ -205,8 +203,9 @@ class RaftProcess:
             join_host=join.host if join else None,
         )
         loop.create_task(self._transport.start(self.driver)).add_done_callback(self._on_started)
-        self._next_tick_at = loop.time() + self._interval_s
-        self._timer = loop.call_at(self._next_tick_at, self._on_tick)
+        self._ticker = Ticker(
+            self._interval_s, loop.time, loop.call_later, self._tick_driver, self.driver.on_heartbeat_late
+        )
         self._is_starting = witness_start is None
         self._report_if_ready()
         if witness_start is not None:
@@ -233,12 +232,14 @@ class RaftProcess:
             self._fail(error)
 
     def on_control(self, queued: bool) -> bool:
+        self._ticker.resume()
         self.driver.on_control(self.links.receive_control(queued=queued))
         if self._is_starting:
             self._report_if_ready()
         return False
 
     def on_data(self, queued: bool) -> bool:
+        self._ticker.resume()
         driver, links = self.driver, self.links
         frames = self._hash_requests.consume_replies(links.receive(queued=queued))
         if frames:
@@ -248,22 +249,18 @@ class RaftProcess:
         return links.has_more_data
 
     def tick(self) -> None:
-        """See Shell; the driver has a clock of its own."""
+        """See Shell. The driver has a timer of its own, unless it is idle."""
         self._receiver.tick()
+        self._ticker.tick_if_paused()
 
-    def _on_tick(self) -> None:
-        now = self._loop.time()
-        late_s = now - self._next_tick_at
-        if late_s > LATE_TICKS * self._interval_s:
-            self.driver.on_heartbeat_late(late_s)
-            self._next_tick_at = now  # skip missed ticks: no messages were received during them either
-        self._next_tick_at += self._interval_s
-        self._timer = self._loop.call_at(self._next_tick_at, self._on_tick)
+    def _tick_driver(self) -> bool:
+        """Returns whether the driver needs its next tick after a heartbeat interval."""
         self._child.indexes.wal_end = self._log.synced_end
         try:
             self.driver.tick()
         except BaseException as error:
             self._fail(error)
+        return self.driver.needs_frequent_ticks
 
     async def stop(self) -> None:
         """Transfers leadership, then releases all resources. Acknowledged entries are already durable."""
@@ -274,7 +271,7 @@ class RaftProcess:
             await asyncio.sleep(TRANSFER_POLL_S)
         if is_transferring:  # followers may still have proposals in flight to this member, which forwards them
             await asyncio.sleep(self._interval_s)
-        self._timer.cancel()
+        self._ticker.stop()
         self._senders.close()
         if self._join is not None:
             await self._join.close()
