@@ -23,6 +23,7 @@ from loadtest.fleet.run import Fleet
 from loadtest.generators.go_load import LoadFailed
 from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.source_trees import REPOSITORY
+from loadtest.speed import commands
 from loadtest.speed.chart import draw_chart
 from loadtest.speed.figures import SIZES, Results, Rounds, fill_page, format_tables
 from loadtest.standalone import value_sizes
@@ -45,6 +46,7 @@ def all_loads() -> dict[str, Callable[[], Iterable[Round]]]:
         "fan-out": lambda: (PRODUCTION._replace(scale=1).measure_both("production-fan-out") for _ in range(ROUNDS)),
         "fleet": lambda: (FleetBench(FLEET).measure_both("fleet-proxy") for _ in range(FLEET_ROUNDS)),
         "production": lambda: (PRODUCTION.measure_both("production-mtls") for _ in range(ROUNDS)),
+        "commands": lambda: commands.measure(Path(Server.python[0]).parents[2] / "bin", ROUNDS),
         **{
             load: partial(value_sizes.measure, size, value_sizes.KEYS_BY_SIZE[size], list(Kind), members, ROUNDS)
             for load, (size, members) in SIZES.items()

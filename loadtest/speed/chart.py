@@ -24,6 +24,8 @@ BARS: Final = {
     "Lists of 3 KB objects, 3 members: CPU": ("production", "list CPU"),
     "Watch catch-up, 3 KB objects: CPU": ("production", "replay CPU"),
     "Members: memory": ("production", "total memory"),
+    "Snapshot save: time": ("commands", "save"),
+    "Snapshot restore: time": ("commands", "restore"),
 }
 
 COLOURS: Final = {"kvorum is ahead": "#2b7bba", "rounds differ": "#a8adb3", "etcd is ahead": "#e08a2e"}

@@ -61,6 +61,12 @@ TABLES: Final = {
         Figure("memory at the end", "total memory", "MiB"),
         Figure("disk use at the end", "total disk", "MiB"),
     ),
+    "commands": (
+        Figure("`get` of one key: time", "get", "ms"),
+        Figure("`snapshot save`: time", "save", "s"),
+        Figure("`snapshot status`: time", "status", "s"),
+        Figure("`snapshot restore`: time", "restore", "s"),
+    ),
 }
 
 SIZES: Final = {"500 bytes": (500, 1), "5.6 KB": (5600, 1), "5.6 KB, three members": (5600, 3), "24 KB": (24_000, 1)}

@@ -4,6 +4,7 @@ import json
 import shutil
 import sys
 import tarfile
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +13,7 @@ from loadtest.generators import go_load
 from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.secure_cluster import disposable_cluster
 from loadtest.harness.source_trees import REPOSITORY
-from loadtest.speed import bench
+from loadtest.speed import bench, commands
 from loadtest.speed.figures import SIZES, TABLES, fill_page, format_tables
 from loadtest.standalone import value_sizes
 from loadtest.suite.fleet_bench import QUICK_FLEET
@@ -92,6 +93,8 @@ def test_run_with_tiny_loads_starts_the_archives_python_and_writes_the_pages(tmp
     python.chmod(0o755)
     with tarfile.open(tmp_path / "archive.tar", "w") as archive:
         archive.add(python, "kvorum-1/python/bin/python")
+        for name in ("kvorumctl", "kvorumutl"):
+            archive.add(Path(sys.executable).with_name(name), f"kvorum-1/bin/{name}")
     docs.mkdir()
     shutil.copy(REPOSITORY / "docs/speed.md", docs)
     tiny = {"PRODUCTION": ProductionBench(200, 3000, 0.01, 10, 0), "FLEET": QUICK_FLEET._replace(agents=20)}
@@ -103,6 +106,8 @@ def test_run_with_tiny_loads_starts_the_archives_python_and_writes_the_pages(tmp
         "INDEX_S": 0,
     }.items():
         monkeypatch.setattr(value_sizes, name, value)
+    monkeypatch.setattr(commands, "KEYS", 200)
+    monkeypatch.setattr(commands, "GETS", 1)
     # etcd 3.5.1 rejects a renewal that a follower forwards before the leader has applied the lease's grant.
     monkeypatch.setattr(
         "loadtest.suite.production_bench.disposable_cluster",
