@@ -9,6 +9,7 @@ from kvorum.base.cli.commands import Command
 from kvorum.base.cli.flags import DURATION, UINT, Flag, number, switch, text
 from kvorum.base.cli.main import main as run
 from kvorum.base.cli.revision_bump import BUMP_FLAGS
+from kvorum.base.runtime.short_process import prepare_short_process
 from kvorum.base.runtime.utf8 import use_utf8
 
 FORMATS: Final = ("simple", "json", "fields", "table")
@@ -108,6 +109,7 @@ ROOT: Final = Command(
 
 def main() -> None:
     use_utf8()
+    prepare_short_process()
     run(ROOT)
 
 

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.quoting import quoted
 
-# Compiled on first use: the client imports this module, but needs neither pattern.
+# Compiled on first use: the client imports this module, but rarely needs its patterns.
 _SPLIT: Final = r"(?s)(?:([A-Za-z][A-Za-z0-9+.\-]*):)?(?://([^/?#]*))?([^?#]*)(.*)"
 _PORT: Final = r"(?::[0-9]*)?"
 
@@ -129,13 +129,13 @@ def is_authority(text: str) -> bool:
     return not is_mistyped_ip(match[1]) if match[1] else bool(ip_text(match[2]))
 
 
-_HOST_NAME: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?")
+_HOST_NAME: Final = r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?"
 
 
 def parse_host_port(text: str, default_port: int) -> tuple[str, int]:
     """The host and port of `HOST` or `HOST:PORT`. Raises ValueError, also if there is no port above this one."""
     host, port = split_host_port(text) or (text.removeprefix("[").removesuffix("]"), str(default_port))
     is_valid_port = port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) < 65535
-    if not (is_valid_port and (ip_text(host) or _HOST_NAME.fullmatch(host))):
+    if not (is_valid_port and (ip_text(host) or re.fullmatch(_HOST_NAME, host))):
         raise ValueError(text)
     return ip_text(host) or host.lower(), int(port)

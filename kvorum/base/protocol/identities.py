@@ -1,12 +1,13 @@
 """The rules for identities that members, proxies and tools share: marked certificates, forwarded names and patterns.
 
 A *mark* is a URI among a certificate's alternative names. It makes the certificate a proxy's or a tenant's.
+
+Every client imports this module, so it imports `urllib` and compiles its patterns only when they are used.
 """
 
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
-from urllib.parse import quote, unquote
 
 from kvorum.base.protocol.ranges import end_of_prefix
 
@@ -37,7 +38,7 @@ TENANT_CA_FILE: Final = "tenant-ca.pem"
 
 _PROXY_MARK: Final = "urn:kvorum:proxy:"
 _TENANT_MARK: Final = "urn:kvorum:tenant:"
-_TENANT: Final = re.compile(r"([^:]+):([0-9a-f]{1,16})")
+_TENANT: Final = r"([^:]+):([0-9a-f]{1,16})"
 
 
 class TenantMark(NamedTuple):
@@ -60,15 +61,19 @@ def strip_bearer(value: str) -> str:
 
 
 def proxy_mark(name: str) -> str:
+    from urllib.parse import quote
+
     return _PROXY_MARK + quote(name, safe="")
 
 
 def read_marks(uris: Iterable[str]) -> tuple[str, TenantMark | None]:
     """The proxy's name, or "", and the tenant. A malformed tenant mark matches no keyspace, and outranks a proxy's."""
+    from urllib.parse import unquote
+
     proxy = ""
     for uri in uris:
         if uri.startswith(_TENANT_MARK):
-            match = _TENANT.fullmatch(uri, len(_TENANT_MARK))
+            match = re.fullmatch(_TENANT, uri.removeprefix(_TENANT_MARK))
             return "", TenantMark(match[1], int(match[2], 16)) if match else MALFORMED_MARK
         if uri.startswith(_PROXY_MARK):
             proxy = unquote(uri.removeprefix(_PROXY_MARK))

@@ -19,13 +19,27 @@ class _Loader(SourceFileLoader):
     header = b""
     """How current bytecode begins (PEP 552): no flags, then the source's modification time and size."""
 
+    _bytecode = b""
+
+    def get_data(self, path: str) -> bytes:
+        """Python's loader calls this for bytecode that is checked by hash, as the archive's is, and for its source."""
+        if path == self.cached and self._bytecode:
+            return self._bytecode
+        with open(path, "rb", buffering=0) as file:  # noqa: PTH123
+            return file.read()
+
     def exec_module(self, module: ModuleType) -> None:
-        code = None
         try:
-            with open(self.cached, "rb", buffering=0) as file:  # noqa: PTH123
-                data = file.read()
+            self._bytecode = self.get_data(self.cached)
         except OSError:
-            data = b""
+            self._bytecode = b""
+        try:
+            self._execute(module, self._bytecode)
+        finally:
+            self._bytecode = b""  # the module keeps its loader
+
+    def _execute(self, module: ModuleType, data: bytes) -> None:
+        code = None
         if data.startswith(self.header):
             code = marshal.loads(data[len(self.header) :])
         if isinstance(code, CodeType) and code.co_filename == self.path:

@@ -36,7 +36,7 @@ class LazyModule(ModuleType):
             return getattr(import_module(self.__name__), name)
 
 
-def defer_unused_imports() -> None:
-    """Installs the lazy modules. Call it before anything imports them."""
-    for name in DEFERRED_MODULES:
+def defer_unused_imports(*others: str) -> None:
+    """Installs the lazy modules, and `others`. Call it before anything imports them."""
+    for name in (*DEFERRED_MODULES, *others):
         sys.modules.setdefault(name, LazyModule(name))

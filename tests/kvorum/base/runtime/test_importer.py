@@ -69,3 +69,14 @@ def test_module_without_source_is_left_to_python(package):
     assert load("a").value == 1
     with pytest.raises(ModuleNotFoundError):
         load("b")
+
+
+def test_bytecode_checked_by_hash_is_used_until_the_source_changes(package, monkeypatch):
+    source = package / "a.py"
+    source.write_text("value = 1")
+    py_compile.compile(str(source), invalidation_mode=py_compile.PycInvalidationMode.CHECKED_HASH)
+    with monkeypatch.context() as patch:
+        patch.setattr(SourceFileLoader, "source_to_code", lambda *_, **__: pytest.fail("compiled the source"))
+        assert load("a").value == 1
+    source.write_text("value = 2")
+    assert load("a").value == 2
