@@ -11,11 +11,9 @@ from kvorum.base.net.resolver import Resolver
 from kvorum.base.net.urls import parse_urls
 from kvorum.base.telemetry.log import Level, LogFormat, Logger, LogSettings
 from kvorum.node.initial_cluster import parse_initial_cluster
-from kvorum.utl import migrate as migrating
 from kvorum.utl import restore as restoring
 from kvorum.utl.files import file_errors, lock_timeout_s
 from kvorum.utl.new_member import NewMember
-from kvorum.utl.restore_store import Source, restore_store
 
 
 def restore(invocation: Invocation) -> None:
@@ -33,6 +31,8 @@ def restore(invocation: Invocation) -> None:
         if flags["from-wal-dir"] and not (path / "member").is_dir():
             raise CommandFailed("--from-wal-dir applies only when restoring a data directory", EXIT_BAD_ARGUMENTS)
         if path.is_dir():
+            from kvorum.utl.restore_store import Source, restore_store
+
             source = Source(path, flags["from-wal-dir"], lock_timeout_s(invocation))
             restore_store(source, _new_member(invocation), bump, Resolver(log), log)
         else:
@@ -44,6 +44,8 @@ def restore(invocation: Invocation) -> None:
 
 
 def migrate(invocation: Invocation) -> None:
+    from kvorum.utl import migrate as migrating
+
     flags = invocation.flags
     if not flags["from"]:
         raise BadFlag('required flag(s) "from" not set')

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.base.cli.progress_bar import ProgressBar
+from kvorum.base.etcd_files.batches import Batch, in_batches
 from kvorum.base.net.resolver import Resolve
 from kvorum.base.telemetry.log import Logger
 from kvorum.node import datadir
@@ -115,3 +116,6 @@ class _StoreBuckets:
         for row in self._buckets.pop(name, ()):
             self._progress.advance(1)
             yield row
+
+    def batches(self, name: bytes) -> Iterator[Batch]:
+        return in_batches(self.rows(name))

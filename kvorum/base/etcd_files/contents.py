@@ -7,6 +7,7 @@ from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
 
+from kvorum.base.etcd_files.batches import Batch, in_batches
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.pb.operator_pb2 import CatalogEntry
@@ -39,6 +40,9 @@ class Buckets(Protocol):
 
     def rows(self, name: bytes, /) -> Iterable[tuple[bytes, bytes]]:
         """The rows of a bucket, in order."""
+
+    def batches(self, name: bytes, /) -> Iterable[Batch]:
+        """The same rows in batches."""
 
 
 def keyspace_buckets(keyspace_id: int) -> tuple[bytes, bytes]:
@@ -79,6 +83,9 @@ class KeyspaceBuckets:
         if name == SETTINGS_BUCKET:
             return settings_bucket(CatalogEntry.FromString(dict(self.rows(CATALOG_BUCKET)).get(CATALOG_ENTRY, b"")))[1]
         return [(key[len(name) + 1 :], value) for key, value in self._rest if key.startswith(name + b"\0")]
+
+    def batches(self, name: bytes) -> Iterable[Batch]:
+        return self._file.batches(self._history) if name == b"key" else in_batches(self.rows(name))
 
 
 def listed_ids(catalog: Mapping[bytes, bytes]) -> list[int]:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from itertools import takewhile
+from itertools import compress, takewhile
 from typing import Final, NamedTuple
 
 import google_crc32c
 
 from kvorum.base.etcd_files.contents import Buckets, KeyspaceBuckets
+from kvorum.base.etcd_files.key_values import user_keys
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
-from kvorum.base.etcd_files.summary import key_of
 
 MARK_BYTES: Final = 17
 _JOINED_BYTES: Final = 1 << 20
@@ -40,11 +40,12 @@ def hash_kv(file: BackupDatabase, revision: int = 0, keyspace_id: int = 0) -> Fi
     last = max(1, compacted)
     upper_revision = revision or 1 << 63
     latest: dict[bytes, bytes] = {}  # the row of each key's last version
-    for row, kv in buckets.rows(b"key"):
-        main = int.from_bytes(row[:8], "big")
-        last = max(last, main)
-        if main <= upper_revision:
-            latest[key_of(kv)] = row
+    for marks, kvs in buckets.batches(b"key"):
+        revisions = [int.from_bytes(row[:8], "big") for row in marks]
+        last = max(last, *revisions)
+        is_included = [main <= upper_revision for main in revisions]
+        keys = user_keys(list(compress(kvs, is_included)))
+        latest.update(zip(keys, compress(marks, is_included), strict=True))
     if revision > last:
         raise NoSuchRevision("mvcc: required revision is a future revision")
     if 0 < revision < compacted:

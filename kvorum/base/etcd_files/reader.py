@@ -1,11 +1,14 @@
-"""Reads an etcd snapshot (bbolt) row by row. Files are untrusted, so every reference is validated before use."""
+"""Reads an etcd snapshot (bbolt) in batches. Files are untrusted, so every reference is validated before use."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, starmap
+from operator import lt
 from typing import Final
 
+from kvorum.base.etcd_files.batches import BATCH_BYTES, Batch
 from kvorum.base.etcd_files.page import (
     BRANCH,
     BRANCH_ELEMENT,
@@ -62,22 +65,42 @@ class BackupDatabase:
 
     def rows(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
         """A bucket's rows in key order; empty if it does not exist. Raises CorruptFile during iteration."""
+        return chain.from_iterable(starmap(zip, self.batches(bucket)))
+
+    def batches(self, bucket: bytes) -> Iterator[Batch]:
+        """As `rows`, in batches."""
+        last: list[bytes] = []  # the key before the batch, if any
+        for batch in self._unchecked_batches(bucket):
+            _check_order(bucket, last + batch.keys)
+            last = batch.keys[-1:]
+            yield batch
+
+    def _unchecked_batches(self, bucket: bytes) -> Iterator[Batch]:
+        batch = Batch([], [])
+        size_bytes = 0
+        for number, page in self._leaves_of(bucket):
+            try:
+                other_key = _add_rows(batch, page, 0)
+            except CorruptFile as error:
+                location = f"page {number}" if number else f"the inline page of bucket {bucket!r}"
+                raise CorruptFile(f"{location} {error}") from None
+            if other_key is not None:
+                raise CorruptFile(f"bucket {bucket!r} holds a bucket {other_key!r}")
+            size_bytes += len(page)
+            if size_bytes >= BATCH_BYTES and batch.keys:
+                yield batch
+                batch = Batch([], [])
+                size_bytes = 0
+        if batch.keys:
+            yield batch
+
+    def _leaves_of(self, bucket: bytes) -> Iterable[tuple[int, bytes]]:
+        """A bucket's leaves with their page numbers. An inline page has the number 0."""
         value = self._buckets.get(bucket)
         if value is None:
-            return
+            return ()
         root, _ = BUCKET_HEADER.unpack_from(value)
-        if root:
-            elements = self._walk(root)
-        else:
-            elements = _leaf_elements(value[BUCKET_HEADER.size :], f"the inline page of bucket {bucket!r}")
-        last = None
-        for flags, key, row in elements:
-            if flags:
-                raise CorruptFile(f"bucket {bucket!r} holds a bucket {key!r}")
-            if last is not None and key <= last:
-                raise CorruptFile(f"bucket {bucket!r}: key {key!r} comes after {last!r}")
-            last = key
-            yield key, row
+        return self._walk(root) if root else [(0, value[BUCKET_HEADER.size :])]
 
     def unused_pages(self) -> list[int]:
         """Pages that are neither reachable nor free. Valid after all buckets have been read."""
@@ -94,15 +117,21 @@ class BackupDatabase:
         return max(valid, key=lambda meta: meta.transaction)
 
     def _read_buckets(self) -> dict[bytes, bytes]:
-        buckets: dict[bytes, bytes] = {}
-        for flags, name, value in self._walk(self.meta.root):
-            if flags != BUCKET or len(value) < BUCKET_HEADER.size:
+        batch = Batch([], [])
+        for number, page in self._walk(self.meta.root):
+            try:
+                other_key = _add_rows(batch, page, BUCKET)
+            except CorruptFile as error:
+                raise CorruptFile(f"page {number} {error}") from None
+            if other_key is not None:
+                raise CorruptFile(f"{other_key!r} is not a bucket")
+        for name, value in zip(*batch, strict=True):
+            if len(value) < BUCKET_HEADER.size:
                 raise CorruptFile(f"{name!r} is not a bucket")
-            buckets[name] = value
-        return buckets
+        return dict(zip(*batch, strict=True))
 
-    def _walk(self, root: int) -> Iterator[tuple[int, bytes, bytes]]:
-        """Elements of all leaves below a page, in order."""
+    def _walk(self, root: int) -> Iterator[tuple[int, bytes]]:
+        """All leaves below a page, in order, with their numbers."""
         stack = [iter([root])]
         while stack:
             number = next(stack[-1], None)
@@ -111,7 +140,7 @@ class BackupDatabase:
                 continue
             page = self._page(number)
             if HEADER.unpack_from(page)[1] == LEAF:
-                yield from _leaf_elements(page, f"page {number}")
+                yield number, page
             elif len(stack) == _DEPTH_MAX:
                 raise CorruptFile(f"page {number} is too deep in its tree")
             else:
@@ -131,7 +160,7 @@ class BackupDatabase:
         end = number + overflow + 1
         if end > pages:
             raise CorruptFile(f"page {number} extends beyond the file's {pages} pages")
-        if any(self._seen[number:end]):
+        if 1 in self._seen[number:end]:
             raise CorruptFile(f"page {number} is used twice")
         self._seen[number:end] = b"\1" * (end - number)
         if overflow:
@@ -154,23 +183,44 @@ class BackupDatabase:
         return {*listed, *range(number, number + overflow + 1)}
 
 
-def _leaf_elements(page: bytes, location: str) -> Iterator[tuple[int, bytes, bytes]]:
-    if len(page) < HEADER.size:
-        raise CorruptFile(f"{location} is truncated")
-    _, flags, count, _ = HEADER.unpack_from(page)
-    if flags != LEAF or HEADER.size + count * ELEMENT_BYTES > len(page):
-        raise CorruptFile(f"{location} is not a leaf page")
+def _add_rows(batch: Batch, page: bytes, expected_flags: int) -> bytes | None:
+    """Appends a leaf's rows to `batch`. Stops at a row with other flags, and returns its key.
+
+    Raises CorruptFile with a message that lacks the page's name.
+    """
     end = len(page)
     offset = HEADER.size
-    for element, distance, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(
-        page[offset : offset + count * ELEMENT_BYTES]
-    ):
+    if end < offset:
+        raise CorruptFile("is truncated")
+    _, page_flags, count, _ = HEADER.unpack_from(page)
+    elements_end = offset + count * ELEMENT_BYTES
+    if page_flags != LEAF or elements_end > end:
+        raise CorruptFile("is not a leaf page")
+    keys, values = batch
+    unused_bytes = end - elements_end
+    for flags, distance, key_bytes, value_bytes in LEAF_ELEMENT.iter_unpack(page[offset:elements_end]):
         key_at = offset + distance
         value_at = key_at + key_bytes
-        if value_at + value_bytes > end:
-            raise CorruptFile(f"{location} has a row that extends beyond the page")
-        yield element, page[key_at:value_at], page[value_at : value_at + value_bytes]
+        value_end = value_at + value_bytes
+        if value_end > end:
+            raise CorruptFile("has a row that extends beyond the page")
+        unused_bytes -= key_bytes + value_bytes
+        if unused_bytes < 0:  # otherwise a small page could fill the memory with copies of itself
+            raise CorruptFile("has rows that overlap")
+        if flags != expected_flags:
+            return page[key_at:value_at]
+        keys.append(page[key_at:value_at])
+        values.append(page[value_at:value_end])
         offset += ELEMENT_BYTES
+    return None
+
+
+def _check_order(bucket: bytes, keys: list[bytes]) -> None:
+    """Raises CorruptFile unless the keys rise."""
+    is_rising = list(map(lt, keys, keys[1:]))
+    if not all(is_rising):
+        index = is_rising.index(False)
+        raise CorruptFile(f"bucket {bucket!r}: key {keys[index + 1]!r} comes after {keys[index]!r}")
 
 
 def _children(page: bytes, number: int) -> list[int]:

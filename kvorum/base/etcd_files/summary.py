@@ -6,12 +6,12 @@ from typing import Final, NamedTuple
 
 import google_crc32c
 
+from kvorum.base.etcd_files.batches import Batch, interleave
 from kvorum.base.etcd_files.contents import KeyspaceBuckets
+from kvorum.base.etcd_files.key_values import user_keys
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
-from kvorum.pb.mvcc_pb2 import KeyValue
 
-_JOINED_BYTES: Final = 1 << 20
 _MARK_BYTES: Final = 17
 
 
@@ -47,32 +47,28 @@ def _summarize(file: BackupDatabase | KeyspaceBuckets) -> Summary:
     last = b""
     version = b""
     for bucket in file.buckets:
-        parts = [bucket]
-        size = 0
-        for key, value in file.rows(bucket):
-            parts += (key, value)
-            size += len(key) + len(value)
-            size_bytes += len(key) + len(value)
-            if size > _JOINED_BYTES:
-                checksum = google_crc32c.extend(checksum, b"".join(parts))
-                parts, size = [], 0
+        checksum = google_crc32c.extend(checksum, bucket)
+        for batch in file.batches(bucket):
+            data = interleave(batch.keys, batch.values)
+            checksum = google_crc32c.extend(checksum, data)
+            size_bytes += len(data)
             if bucket == b"key":
-                last = key
-                user_key = key_of(value)
-                if len(key) > _MARK_BYTES or (not value and isinstance(file, KeyspaceBuckets)):  # or a bumped revision
-                    live.discard(user_key)
-                else:
-                    live.add(user_key)
-            elif bucket == b"meta" and key == b"storageVersion":
-                version = value
-        checksum = google_crc32c.extend(checksum, b"".join(parts))
+                last = batch.keys[-1]
+                _update_live_keys(live, batch, counts_bumps=isinstance(file, BackupDatabase))
+            elif bucket == b"meta":
+                version = dict(zip(*batch, strict=True)).get(b"storageVersion", version)
     revision = int.from_bytes(last[:8], "big")
     return Summary(checksum, revision, len(live), size_bytes, version.decode("utf-8", "replace"))
 
 
-def key_of(row: bytes) -> bytes:
-    """The user's key in a row of the bucket `key`. Raises CorruptFile."""
-    try:
-        return KeyValue.FromString(row).key
-    except Exception as error:
-        raise CorruptFile(f"a row of bucket 'key' is not a KeyValue: {error}") from None
+def _update_live_keys(live: set[bytes], batch: Batch, *, counts_bumps: bool) -> None:
+    """Applies history rows to the set. With `counts_bumps`, the empty row of a bumped revision is a key."""
+    keys = user_keys(batch.values)
+    if max(map(len, batch.keys)) <= _MARK_BYTES and all(batch.values):
+        live.update(keys)
+        return
+    for row, kv, key in zip(batch.keys, batch.values, keys, strict=True):
+        if len(row) <= _MARK_BYTES and (kv or counts_bumps):
+            live.add(key)
+        else:
+            live.discard(key)

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import repeat
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvorum.base.etcd_files.key_values import parse_key_values
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.node.apply.mvcc.message import encode_key_value, key_of
 from kvorum.node.apply.mvcc.message import encode_tombstone as tombstone_of
@@ -16,6 +21,9 @@ from kvorum.node.apply.mvcc.state import MvccState
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 REVISION_END: Final = 1 << 63
+
+_VALID_ROW: Final = re.compile(rb"[\0-\x7f].{7}_.{8}t?", re.DOTALL)
+"""A revision mark below `REVISION_END`, and optionally `TOMBSTONE`."""
 
 
 def parse_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:
@@ -32,6 +40,21 @@ def parse_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:
     if (kv or len(row) > MARK_BYTES) and (not parsed.key or kv[0] != 10 or key_of(kv) != parsed.key):
         raise CorruptFile(f"row {row!r} does not start with a key field")
     return revision, parsed
+
+
+def parse_rows(rows: list[bytes], kvs: list[bytes]) -> tuple[list[bytes], Sequence[KeyValue]]:
+    """The user keys and KeyValues of rows of the bucket "key". Raises CorruptFile as `parse_row` does.
+
+    It accepts ordinary rows in bulk, in a third of the time. `parse_row` decides about a batch with any other row.
+    """
+    if all(map(_VALID_ROW.fullmatch, rows)) and all(map(bytes.startswith, kvs, repeat(b"\n"))):
+        with suppress(DecodeError):
+            parsed = parse_key_values(kvs)
+            keys = [item.key for item in parsed]
+            if all(keys) and keys == list(map(key_of, kvs)):
+                return keys, parsed
+    parsed = [parse_row(row, kv)[1] for row, kv in zip(rows, kvs, strict=True)]
+    return [item.key for item in parsed], parsed
 
 
 def parse_untrusted_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from functools import cached_property
 from hashlib import sha256
 from typing import Final
@@ -42,29 +42,21 @@ from kvorum.node.apply.mvcc.database import (
     Database,
     Position,
 )
-from kvorum.node.apply.mvcc.imports import REVISION_END, parse_row
-from kvorum.node.apply.mvcc.migration import stored_form
-from kvorum.node.apply.mvcc.pointers import kv_size
+from kvorum.node.apply.mvcc.imports import REVISION_END
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.rows import (
     COMPACTION_FINISHED,
     COMPACTION_SCHEDULED,
-    CURRENT,
-    CURRENT_END,
-    HISTORY,
     MARK_BYTES,
     encode_revision_mark,
-    skipped_rows,
-    versions_prefix,
 )
+from kvorum.node.apply.snapshots.history_import import HistoryImport
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Identities, Origin, RestoreRecord
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
 
 Row = tuple[bytes, bytes | None]
-
-_BATCH_ROWS: Final = 3000
 
 _SCHEDULED: Final = struct.Struct(">q")
 _FINISHED: Final = struct.Struct(">qQ")  # the revision, and the bytes freed by compaction (0 here)
@@ -82,9 +74,7 @@ class EtcdImport:
         self._replica_cluster = replica_cluster
         self._file = file
         self._database = database
-        self._attached: dict[bytes, int] = {}  # lease by key
         self._revision = 1
-        self._row_bytes = 0
 
     def run(
         self, bump_revision: int, extra_rows: Iterable[Row], cursor: Cursor, record: RestoreRecord | None = None
@@ -151,29 +141,23 @@ class EtcdImport:
     def _import(self, bump_revision: int, extra_rows: Iterable[Row], cursor: Cursor) -> None:
         database = self._database
         leases = {} if self._replica_cluster else self._read_leases()
-        rows: list[Row] = []
-        for row, kv in self._file.rows(b"key"):
-            rows += self._rows_for_version(row, kv, leases)
-            if len(rows) >= _BATCH_ROWS:
-                database.write_unbatched(rows)
-                rows = []
-        database.write_unbatched(rows)
-        self._row_bytes += sum(len(row) + kv_size(kv) for row, kv in database.scan_committed(CURRENT, CURRENT_END))
+        history = HistoryImport(database, None if self._replica_cluster else leases)
+        history.run(self._file.batches(b"key"))
         scheduled, finished = self._read_compaction()
-        self._revision = max(self._revision, scheduled)
+        self._revision = max(history.revision, scheduled)
         if bump_revision:
             self._revision = bumped(self._revision, bump_revision, self._min_revision)
             if self._revision >= REVISION_END:
                 raise ValueError(f"invalid revision {self._revision}")
             scheduled = self._revision
-            database.write_unbatched(self._skipped_revision_rows(encode_revision_mark(scheduled, 0)))
+            history.add_skipped_revision(encode_revision_mark(scheduled, 0))
         pending = database.pending
         if scheduled >= 0:
             pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(scheduled)
         if finished >= 0:
             pending[COMPACTION_FINISHED] = _FINISHED.pack(finished, 0)
         if self._replica_cluster:
-            leases = dict.fromkeys(self._attached.values(), StoredLease(TTL=UNKNOWN_TTL))
+            leases = dict.fromkeys(history.attached.values(), StoredLease(TTL=UNKNOWN_TTL))
         else:
             pending.update(self._read_alarms())
         if (entry := self._catalog_entry()).version:
@@ -184,7 +168,7 @@ class EtcdImport:
             pending[LEASE_TABLE + row] = lease.TTL.to_bytes(8, "big")
             if 0 < lease.RemainingTTL < lease.TTL:
                 pending[CHECKPOINT_TABLE + row] = lease.RemainingTTL.to_bytes(8, "big")
-        for key, lease_id in self._attached.items():
+        for key, lease_id in history.attached.items():
             pending[ATTACHED_TABLE + lease_id.to_bytes(8, "big", signed=True) + key] = b""
         pending.update(self._read_users())
         if auth_rows.IDENTITIES in pending:
@@ -193,32 +177,7 @@ class EtcdImport:
         if identities.revoked_names or entry.settings.revoked_names:
             database.require_format(REVOKED_NAMES_FORMAT)
         pending.update(extra_rows)
-        database.commit(Position(cursor, self._revision, self._row_bytes))
-
-    def _rows_for_version(self, row: bytes, kv: bytes, leases: Container[int]) -> list[Row]:
-        revision_mark, tombstone = row[:MARK_BYTES], row[MARK_BYTES:]
-        revision, parsed = parse_row(row, kv)
-        self._revision = max(self._revision, revision)
-        if not kv and not tombstone:
-            return self._skipped_revision_rows(row)
-        key = parsed.key
-        version = versions_prefix(key) + revision_mark
-        self._row_bytes += 1 + len(row) + len(kv) + len(version) + len(tombstone)
-        self._attached.pop(key, None)
-        current: bytes | None = stored_form(HISTORY + revision_mark, kv)
-        if tombstone:
-            current = None
-        elif parsed.lease in leases or (parsed.lease and self._replica_cluster):
-            self._attached[key] = parsed.lease
-        elif parsed.lease:  # the lease no longer exists, so the key becomes permanent
-            parsed.lease = 0
-            current = parsed.SerializeToString()
-        return [(HISTORY + row, kv), (version, tombstone or len(kv).to_bytes(4)), (CURRENT + key, current)]
-
-    def _skipped_revision_rows(self, row: bytes) -> list[Row]:
-        rows = skipped_rows(row)
-        self._row_bytes += sum(map(len, rows))
-        return [(skipped_row, b"") for skipped_row in rows]
+        database.commit(Position(cursor, self._revision, history.row_bytes))
 
     def _catalog_entry(self) -> CatalogEntry:
         try:
