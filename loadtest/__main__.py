@@ -9,12 +9,10 @@ COMMANDS = {
     "bench": ("bench", "Compare kvorum with etcd, side by side (the production load needs Go)"),
     "ceilings": ("standalone.ceilings", "Find the process whose CPU limits the throughput of each load (needs Go)"),
     "clients": ("suite.client_bench", "Compare kvorum's Python client with other Python etcd clients"),
-    "console": ("console", "Measure the web console's time to its first screen, and the CPU cost of open tabs"),
     "cutover": ("cutover.scenario", "Check that Go clients lose nothing in a cutover to a replica (needs Go)"),
     "fleet": ("fleet.__main__", "Measure thousands of agents that join, watch and reconnect (needs Go)"),
     "keyspaces": ("keyspaces.bench", "Measure the cost of keyspaces through a proxy"),
     "large-store": ("standalone.large_store", "Measure lists, compaction and disk use in a large store (needs Go)"),
-    "latency": ("latency.runner", "Measure one client's latency beside logins, snapshots or another heavy load"),
     "moves": ("keyspaces.moves", "Check keyspace moves between clusters, with kills and a stale proxy (needs Go)"),
     "neighbours": ("neighbours.bench", "Measure a quiet tenant's latency beside each kind of noisy tenant"),
     "overload": ("overload.__main__", "Check that limits hold under heavy loads and spare ordinary ones (needs Go)"),
@@ -26,10 +24,7 @@ COMMANDS = {
     "speed": ("speed.bench", "Measure a release's archive beside etcd, and write the manual's figures (needs Go)"),
     "stack": ("stack.__main__", "Measure pauses and losses in every single fault of gateway, proxies and members"),
     "standby": ("keyspaces.standby", "Check one replicator and one cutover for 1,000 keyspaces under load"),
-    "users-cost": ("users_cost", "Measure the CPU cost of authentication per request"),
-    "v2": ("standalone.v2", "Compare the v2 API of kvorum and etcd 3.5.1 (needs Go)"),
     "value-sizes": ("standalone.value_sizes", "Compare the CPU of lists and watches with etcd's by size (needs Go)"),
-    "wire-echo": ("wire_echo", "Measure the gRPC transport's CPU per request (needs h2load)"),
 }
 """Each subcommand's module, whose `main()` parses `sys.argv`, and its summary."""
 

@@ -54,8 +54,6 @@ from loadtest.suite.store_bench import (
     measure_million_keys,
     measure_restart_under_load,
 )
-from loadtest.suite.store_bench import busy_machine as busy_machine  # earlier releases offered it here
-from loadtest.suite.store_bench import timed_start as timed_start  # earlier releases offered it here
 from loadtest.suite.targets import CASES, median_results
 from loadtest.suite.tool_bench import ToolBench, tool_bench
 from loadtest.suite.v2_bench import V2Bench, v2_bench

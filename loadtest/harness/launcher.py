@@ -95,7 +95,7 @@ def server_environment() -> dict[str, str]:
     Some environments disable that cache, which would add a second of compilation to each start.
     """
     environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
-    if transport := os.environ.get("ETCD_LINK_TRANSPORT"):  # `make test-zeromq` sets it.
+    if transport := os.environ.get("ETCD_LINK_TRANSPORT"):  # One stage of CI sets it.
         environment["ETCD_LINK_TRANSPORT"] = transport
     if environment.pop("PYTHONDONTWRITEBYTECODE", ""):
         environment.setdefault("PYTHONPYCACHEPREFIX", str(BUILD_CACHE_DIR))
