@@ -13,7 +13,7 @@ ENVIRONMENT = PYTHON="$(PYTHON:~/%=$(HOME)/%)" VENV=$(VENV) CONSTRAINTS=$(CONSTR
 MAKEFLAGS += --no-print-directory
 
 # Status 5 means that no test ran. That is an error, unless ARGS selects tests of another tier.
-ALLOW_EMPTY = $(if $(ARGS),|| { test $$? = 5 && echo 'ARGS selects no test of this tier: see make help'; })
+ALLOW_EMPTY = $(if $(ARGS),|| { test $$? = 5 && echo 'ARGS selects no test of this tier: see docs/contributing.md'; })
 
 # $(call tests,WORKERS,MARKERS). The files stay in order, because those of a folder share their servers.
 tests = $(BIN)/python -m pytest -n $(1) --dist loadfile --no-loadscope-reorder -m '$(2)' $(ARGS) $(ALLOW_EMPTY)
@@ -23,20 +23,13 @@ compile_tests = $(BIN)/python -m pytest --collect-only -m '$(1)' $(ARGS) > /dev/
 
 QUICK = not slow and not timed and not full
 
-# Each release runs the next part of the full tier (tests/parts.py) with new seeds, so a local run predicts CI.
-PARTS = 9
-RELEASES = $(shell grep -c '^\#\# [0-9]' CHANGELOG.md)
-PART ?= $(shell expr $(RELEASES) % $(PARTS) + 1)
-IN_PART = part(number=$(PART))
-PART_VARIABLES = KVORUM_FULL=1 KVORUM_SEED=$(or $(SEED),$(RELEASES))
-
 # Otherwise each pytest process compiles Hypothesis again, and the standard library is compiled into a second cache.
 unexport PYTHONDONTWRITEBYTECODE
 
 # The subcommands of `python -m loadtest` that are also targets.
 LOAD_TESTS = bench cutover fleet moves neighbours overload restarts soak stack standby
 
-.PHONY: FORCE $(LOAD_TESTS) backup dist test-dist speed docs reference run cluster tenants test test-full test-slow test-timed test-always test-part test-part-timed test-part-root test-meta test-smoke test-zeromq test-extra test-root test-fast test-pauses test-kubernetes test-systemd lint types types-portable quick-tests proto loadtest crash damage sim upgrade test-lowest clean help
+.PHONY: FORCE $(LOAD_TESTS) backup dist test-dist speed docs reference run cluster tenants test test-full test-root test-kubernetes test-systemd lint types types-portable quick-tests proto loadtest crash damage sim upgrade test-lowest clean help
 
 MAIN_TARGETS = run cluster test docs dist clean
 TARGET_LINES = grep -E '^[a-z-]+:.*\#\#' $(MAKEFILE_LIST) | sed -E 's/:.*\#\# /\t/' | expand -t 16
@@ -73,55 +66,8 @@ quick-tests: $(VENV)/installed-test
 test-full: $(VENV)/installed-test-full lint types types-portable  ## every test, with all random cases
 	export KVORUM_FULL=1; $(call tests,$(or $(JOBS),4),not timed); status=$$?; $(call tests,0,timed) && exit $$status
 
-test-slow: $(VENV)/installed-test-full  ## the tests marked `slow`
-	@$(call compile_tests,slow and not timed and not full)
-	$(call tests,$(or $(JOBS),4),slow and not timed and not full)
-
-test-timed: $(VENV)/installed-test-full  ## the tests marked `timed`, which need an idle machine
-	$(call tests,$(or $(JOBS),2),timed and not full)
-
-test-always: $(VENV)/installed-test-full  ## the `full` tests of every CI run: rolling upgrades and the manual's procedures
-	KVORUM_FULL=1 $(call tests,$(or $(JOBS),2),always and not timed)
-
-# Not every part has all three kinds of tests.
-test-part test-part-timed test-part-root: ALLOW_EMPTY = || test $$? = 5
-CHECK_PART = $(if $(filter $(PART),$(shell seq $(PARTS))),,$(error PART must be from 1 to $(PARTS)))
-
-test-part: $(VENV)/installed-test-full  ## one part of the other `full` tests and random cases; PART=N selects it
-	$(CHECK_PART)$(PART_VARIABLES) $(call tests,$(or $(JOBS),2),$(IN_PART) and not timed)
-
-test-part-timed: $(VENV)/installed-test-full  ## the timed tests of that part
-	$(CHECK_PART)$(PART_VARIABLES) $(call tests,0,$(IN_PART) and timed)
-
-test-part-root: $(VENV)/installed-test  ## the tests of that part that need root
-	$(CHECK_PART)$(PART_VARIABLES) $(call tests,0,$(IN_PART) and root)
-
-test-meta: $(VENV)/installed-test  ## the tests of tests: planted faults, and the differential tests against etcd
-	KVORUM_FULL=1 $(call tests,$(or $(JOBS),2),meta)
-
 test-root: $(VENV)/installed-test  ## the tests that need root; MARKERS=EXPRESSION selects fewer
 	KVORUM_FULL=1 $(call tests,0,root$(if $(MARKERS), and $(MARKERS)))
-
-test-extra:  ## what `make test-full` adds to `make test`
-	$(MAKE) types-portable test-slow test-timed test-always test-meta
-	for part in $$(seq $(PARTS)); do $(MAKE) test-part test-part-timed PART=$$part || exit; done
-
-test-smoke: $(VENV)/installed-test  ## one end-to-end test per feature
-	$(call tests,$(or $(JOBS),3),smoke and $(QUICK))
-
-# These files kill and stall a member's processes under load. The other crash tests concern its disk.
-LINK_CRASHES = $(addprefix tests/crash/test_,crash.py cluster.py recovery_stall.py)
-
-test-zeromq: export ETCD_LINK_TRANSPORT = zeromq
-test-zeromq: $(VENV)/installed-test  ## the smoke and crash tests with --link-transport=zeromq
-	$(call tests,$(or $(JOBS),3),smoke and live and $(QUICK))
-	$(BIN)/python -m pytest -m 'slow and not full' $(LINK_CRASHES)
-
-test-fast: lint types  ## lint, types and the quick tests that start no process
-	$(call tests,$(or $(JOBS),2),not live and $(QUICK))
-
-test-pauses: $(VENV)/installed-test-full  ## the live tests, while their processes are paused at random for 2 s
-	KVORUM_PAUSE_S=2 $(call tests,$(or $(JOBS),7),live and not timed$(if $(KVORUM_FULL),, and not full))
 
 # KUBECONFIG is not taken from the environment, where it may name a production cluster.
 test-kubernetes: $(VENV)/installed-test  ## the Helm chart on a real cluster: KUBECONFIG=FILE [IMAGE=localhost/kvorum:lab] [POWER_OFF=COMMAND POWER_ON=COMMAND]
@@ -198,11 +144,11 @@ upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows
 	$(MAKE) $(VENV)/installed-test-full $(VENV)/installed-docs CONSTRAINTS=
 	{ sed -n '/^#/p' constraints.txt; $(BIN)/python -m pip freeze --all --exclude-editable --exclude pip; } > $(VENV)/constraints.txt
 	mv $(VENV)/constraints.txt constraints.txt
-	$(MAKE) test test-slow test-timed
+	$(MAKE) -f .ci/stages.mk test slow timed
 
 test-lowest: $(VENV)/installed  ## the quick and slow tests with the lowest versions that pyproject.toml allows
 	$(BIN)/python -m ops.lowest_versions > .lowest.txt
-	$(MAKE) test test-slow test-timed VENV=.venv-lowest CONSTRAINTS=.lowest.txt
+	$(MAKE) -f .ci/stages.mk test slow timed VENV=.venv-lowest CONSTRAINTS=.lowest.txt
 
 clean:  ## remove the environment and all caches
 	rm -rf .mypy_cache .ruff_cache .pytest_cache *.egg-info build dist site .cache

@@ -15,7 +15,7 @@ PARTS = {
     8: ("kvorum/base/", "kvorum/server/", "loadtest/"),  # These share the compilation of Go's standard library.
     9: ("loadtest/stack/",),
 }
-"""Prefixes of paths in `tests`; the longest match decides. `make test-part PART=N ARGS=--costs=30` shows the costs."""
+"""Prefixes of paths in `tests`; the longest match decides. `.ci/run PART=N ARGS=--costs=30` shows the costs."""
 
 _BY_PREFIX = {f"{TESTS}/{prefix}": number for number, prefixes in PARTS.items() for prefix in prefixes}
 

@@ -1,4 +1,4 @@
-"""Pauses the processes that live tests start, as an overloaded machine would: `make test-pauses`.
+"""Pauses the processes that live tests start, as an overloaded machine would: `KVORUM_PAUSE_S=2 pytest -m live`.
 
 Every few seconds, each worker stops one of its child processes with all its descendants, such as one member of a
 cluster. A test that fails then depends on a timer: make it independent, or mark it `timed`.

@@ -1,4 +1,4 @@
-"""No test may fall between the stages of the Makefile."""
+"""No test may fall between the stages of the Makefile and of CI."""
 
 import json
 import os
@@ -30,7 +30,7 @@ sys.exit(pytest.main(["--collect-only", "-qq"], [Plugin()]))
 
 def expressions(*arguments):
     """The marker expressions that make would run."""
-    commands = run(["make", "--dry-run", *arguments], cwd=ROOT, env=ENVIRONMENT).stdout
+    commands = run(["make", "--dry-run", "-f", ".ci/stages.mk", *arguments], cwd=ROOT, env=ENVIRONMENT).stdout
     return re.findall(r"pytest -n [^']* -m '([^']*)'", commands)
 
 
@@ -47,13 +47,14 @@ def test_stages_and_parts_add_up_to_the_whole_collection(tmp_path):
     for test, markers in json.loads((tmp_path / "tests").read_text()).items():
         files[frozenset(markers.items())].add(ROOT / test.partition("::")[0])
     assert len(set().union(*files.values())) > 700
-    ordinary = expressions("test", "test-slow", "test-timed")
-    full, as_root = expressions("test-always", "test-meta"), expressions("test-root", "MARKERS=not part and not timed")
+    ordinary = expressions("test", "slow", "timed")
+    full = [*expressions("always"), "meta"]  # only `make test-full` runs the tests of tests
+    as_root = expressions("test-root", "MARKERS=not part and not timed")
     as_root += expressions("test-root", "MARKERS=timed and not part")
     for number in PARTS:
-        full += expressions("test-part", "test-part-timed", f"PART={number}")
-        as_root += expressions("test-part-root", f"PART={number}")
-    everything, smoke = expressions("test-full"), expressions("test-smoke")
+        full += expressions("part", "part-timed", f"PART={number}")
+        as_root += expressions("part-root", f"PART={number}")
+    everything, smoke = expressions("test-full"), expressions("smoke")
     assert ordinary[0] == QUICK
     is_ignored = cache(cannot_match)
 
@@ -72,9 +73,8 @@ def test_stages_and_parts_add_up_to_the_whole_collection(tmp_path):
         assert count(smoke) == (has["smoke"] and not has["full"]), paths
 
 
-def test_consecutive_releases_run_every_part():
-    chosen = {expressions("test-part", f"RELEASES={30 + offset}")[0] for offset in range(len(PARTS))}
-    assert chosen == {expressions("test-part", f"PART={number}")[0] for number in PARTS}
+def test_ci_runs_one_of_the_parts_and_accepts_each():
+    assert expressions("part")[0] in {expressions("part", f"PART={number}")[0] for number in PARTS}
 
 
 def test_every_prefix_of_a_part_matches_a_file():

@@ -1,4 +1,8 @@
-"""Every rule of behaviour.md has a test named after it, or is listed here with the reason why it has none."""
+"""Every rule of the API in behaviour.md has a test named after it, or is listed here with the reason why it has none.
+
+Those are the rules of sections 1 to 20. The later sections concern clients, processes and etcd's own faults, and their
+tests are not counted.
+"""
 
 import re
 from pathlib import Path
@@ -9,28 +13,8 @@ from tests.differential.routes import EXCLUSIVE_STORE_TESTS
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
-RULE_COUNTS = {
-    "P": 20,
-    "V": 12,
-    "R": 20,
-    "RS": 14,
-    "PU": 9,
-    "D": 7,
-    "T": 36,
-    "C": 15,
-    "H": 13,
-    "W": 27,
-    "WE": 20,
-    "WP": 18,
-    "L": 33,
-    "M": 30,
-    "MA": 34,
-    "J": 30,
-    "HT": 27,
-    "G": 20,
-    "LE": 21,
-    "A": 59,
-}
+BEHAVIOUR = Path(__file__).parents[2] / "docs/behaviour.md"
+
 MEMBERS = "needs more than one member"
 INTERNAL = "not observable from outside"
 TIMING = "concerns timing, not responses"
@@ -38,6 +22,7 @@ CLIENT = "what clients do, not the server"
 LONG = "takes minutes or hours"
 OLD = "what 3.5.1 does, and 3.7 does not or leaves open"
 TESTED_ELSEWHERE = "tested where its client is: tests/clients"
+KVORUM_ONLY = "tested on kvorum alone, in tests/node or tests/proxy"
 RACE = "a race that cannot be forced from outside"
 
 UNTESTED = {
@@ -49,6 +34,7 @@ UNTESTED = {
     LONG: "C13 C14 L27",
     OLD: "HT14 J10",
     TESTED_ELSEWHERE: "MA22",
+    KVORUM_ONLY: "WP19 MA35 MA36 LE22 HT28",
     RACE: "A19 M30 P5 P16 P17 G20 WE17 WP9 L9",
 }
 
@@ -63,11 +49,12 @@ def rule_ids_in(texts: str) -> set[str]:
     return found
 
 
-def test_every_behaviour_rule_has_a_test_or_a_listed_reason() -> None:
+def test_every_api_rule_has_a_test_or_a_listed_reason() -> None:
     folder = Path(__file__).parent
     tested = rule_ids_in("\n".join(path.read_text() for path in folder.glob("test_*.py")))
     excused = {rule for rules in UNTESTED.values() for rule in rules.split()}
-    all_rules = {f"{prefix}{number}" for prefix, count in RULE_COUNTS.items() for number in range(1, count + 1)}
+    api_sections, _ = BEHAVIOUR.read_text().split("\n## 21. ")
+    all_rules = set(re.findall(r'<a id="([A-Z]+\d+)">', api_sections))
     assert sorted(all_rules - tested - excused) == []
     assert sorted(excused & tested) == []
     assert sorted((tested | excused) - all_rules) == []

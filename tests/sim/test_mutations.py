@@ -439,7 +439,7 @@ IN_CI = (
     caches_revoked_permissions,
     v2_watch_misses_parent_deletion,
 )
-"""These tests check the simulator and not kvorum, so CI runs a sample. `make test-meta` runs all."""
+"""These tests check the simulator and not kvorum, so CI runs a sample. `make test-full` runs all."""
 
 
 @pytest.mark.parametrize(
