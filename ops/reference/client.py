@@ -39,6 +39,19 @@ _ALIASES: Final = {
 }
 """Type aliases that public signatures use, with their modules."""
 
+INTERNALS: Final = {
+    "AsyncAttempt": {"commit"},
+    "AsyncClient": {"forget"},
+    "AsyncLease": {"forget", "on_lost"},
+    "AsyncWatch": {"fill"},
+    "AsyncWatchReplies": {"forget", "go_back", "step", "step_now", "within"},
+    "Condition": {"to_message"},
+    **{name: {"done", "result", "to_message", "to_request"} for name in ("Delete", "Get", "Operation", "Put", "Txn")},
+    "RolledBack": {"below"},
+    "Server": {"command", "exit_reason", "is_ready", "launch", "wait_ready"},
+}
+"""By class, the methods that only kvorum's own modules call. They are not part of the public API."""
+
 
 class Definition(NamedTuple):
     """A function, or an attribute or property."""
@@ -109,7 +122,8 @@ def _render_class(cls: type) -> Iterator[str]:
     if is_dataclass(cls):
         arguments = (f"{field.name}=..." if field.kw_only else field.name for field in fields(cls))
         yield f"`{cls.__name__}({', '.join(arguments)})` takes these fields:"
-    public = {name: member for name, member in members.items() if not name.startswith("_")}
+    internals = INTERNALS.get(cls.__name__, ())
+    public = {name: member for name, member in members.items() if not name.startswith("_") and name not in internals}
     if (twin := getattr(kvorum, cls.__name__.removeprefix("Async"), cls)) is not cls:
         blocking = _members(twin.__mro__)
         for prefix, lead in (("async def", "Coroutines with the arguments of"), ("def", "As in")):

@@ -16,6 +16,7 @@ from kvorum.proxy.server.command import ROOT as PROXY
 from kvorum.tools.backup.metrics import BackupCollector
 from kvorum.utl.command import ROOT as UTL
 from ops.reference.__main__ import FOLDER, PAGES, render
+from ops.reference.client import INTERNALS
 from ops.reference.markdown import prose
 
 OPERATIONS = "".join(page.read_text() for page in (FOLDER.parent / "operations").glob("*.md"))
@@ -65,7 +66,9 @@ def test_every_public_name_and_member_is_listed(module):
             listed = set(re.findall(r"^(?:- `|#### \w+\.)(\w+)", text, re.MULTILINE))
             for twin, names in re.findall(r"\[(\w+)\]\(#kvorum\w+\): (.*)", text):
                 listed |= set(re.findall(r"\w+", names)) & set(dir(getattr(module, twin)))
-            assert {member for member in members if member[0] != "_"} <= listed, name
+            internals = INTERNALS.get(name, set())
+            assert {member for member in members if member[0] != "_"} - internals <= listed, name
+            assert not internals & listed, name
 
 
 def test_operations_pages_mention_only_existing_flags_and_metrics():
