@@ -12,6 +12,7 @@ import yaml
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.runtime.exit import StartFailed
+from kvorum.base.yaml_loader import TabLoader
 from kvorum.install.interfaces import Machine, Values
 from kvorum.install.layout import MEMBER
 from kvorum.node import flags
@@ -19,7 +20,7 @@ from kvorum.node.config import Config
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.config_file import read_config_file, setting_texts
 from kvorum.node.flags.file_keys import IN_SECTIONS, KEYS, Keys
-from kvorum.node.flags.yaml_text import NULLS, TabLoader, decode_yaml, read_yaml
+from kvorum.node.flags.yaml_text import NULLS, decode_yaml, read_yaml
 
 _PLAIN: Final = re.compile(r"(?![\d_]+(\.\d*)?([eE]\d+)?$)[\w/]([\w./:,=-]*[\w/])?", re.ASCII)
 """Numbers are quoted, because the file's parser would rewrite some of them."""

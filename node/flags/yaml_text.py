@@ -3,27 +3,19 @@
 Import it lazily: the YAML library costs 18 ms and 2 MiB.
 """
 
-import codecs
+import json
 from typing import Final
 
-from yaml import SafeLoader
 from yaml.error import MarkedYAMLError, YAMLError
 from yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 from yaml.reader import ReaderError
 
+from kvorum.base.yaml_loader import TabLoader
 from kvorum.node.flags.document import ConfigSyntaxError, Scalar, Section, Sequence, Value
 
 NULLS: Final = frozenset(("", "~", "null", "Null", "NULL"))
 _NO_BREAK_SPACE: Final = "\u00a0"
 _MERGE: Final = "tag:yaml.org,2002:merge"
-
-_ENCODINGS: Final = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
 
 
 def read_yaml(data: bytes) -> Value:
@@ -47,27 +39,13 @@ def read_yaml(data: bytes) -> Value:
     return non_empty[0] if non_empty else None
 
 
-class TabLoader(SafeLoader):
-    """A YAML loader that accepts tabs between tokens, as the specification allows. Indentation needs spaces."""
-
-    def scan_to_next_token(self) -> None:
-        super().scan_to_next_token()
-        while self.peek() == "\t" and (self.flow_level or not self.allow_simple_key):
-            self.forward()
-            super().scan_to_next_token()
-
-
 def decode_yaml(data: bytes) -> str:
-    """Decodes by byte order mark. Without one: UTF-16 if the first character has a zero byte, else UTF-8."""
-    pair = data[:2]
-    default_encoding = "utf-16-le" if pair[1:] == b"\0" else "utf-16-be" if pair[:1] == b"\0" else "utf-8"
-    bom, encoding = next((entry for entry in _ENCODINGS if data.startswith(entry[0])), (b"", default_encoding))
-    data = data.removeprefix(bom)
+    """Decodes UTF-8, UTF-16 or UTF-32, which YAML detects as JSON does. Raises ConfigSyntaxError."""
     try:
-        return data.decode(encoding)
+        return data.decode(json.detect_encoding(data))
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        problem = f"byte 0x{data[error.start]:02x} is not {encoding.upper()}"
+        line = error.object.count(b"\n", 0, error.start) + 1
+        problem = f"byte 0x{error.object[error.start]:02x} is not {error.encoding.upper()}"
         raise ConfigSyntaxError(f"line {line}: {problem}; save the file as UTF-8") from None
 
 

@@ -24,6 +24,7 @@ from kvorum.base.upstream.endpoints import Endpoint, parse_endpoint
 from kvorum.base.wire.tls import UnusableFile
 from kvorum.base.wire.tls.causes import CLIENT
 from kvorum.base.wire.tls.checks import warn_if_unusable
+from kvorum.base.yaml_loader import TabLoader
 from kvorum.proxy.settings.config import UpstreamTls
 from kvorum.proxy.settings.tls import upstream_context
 
@@ -145,7 +146,7 @@ def read_namespaces_file(path: str, *, requires_client_cert: bool, needs_tenants
 def parse_namespaces_file(text: str | bytes, path: str, *, needs_tenants: bool = True) -> NamespacesFile:
     """Parse and validate the file. `path` is used in errors. Raises NamespacesFileError."""
     try:
-        root = yaml.compose(text, Loader=yaml.SafeLoader)
+        root = yaml.compose(text, Loader=TabLoader)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         location = f"{path}:{mark.line + 1}" if mark is not None else path

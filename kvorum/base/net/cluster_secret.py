@@ -5,7 +5,6 @@ peer CAs, so that no truncated file is a valid secret.
 """
 
 import base64
-import codecs
 import json
 import os
 import re
@@ -54,8 +53,7 @@ class ClusterSecret(NamedTuple):
     @classmethod
     def parse(cls, data: bytes) -> Self:
         """Accepts any line ends, indentation and byte order mark. Raises BadSecret."""
-        is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-        text = data.decode("utf-16" if is_utf16 else "ascii", errors="replace")
+        text = data.decode(json.detect_encoding(data), errors="replace")
         if not text.strip():
             raise BadSecret("it is empty")
         blocks = _PEM_BLOCK.findall(text)

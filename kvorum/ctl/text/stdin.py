@@ -9,7 +9,6 @@ from kvorum.base.runtime.platforms import read_without_echo
 
 EXIT_BAD_INPUT: Final = 3
 
-_UTF_8_BOM: Final = b"\xef\xbb\xbf"
 _UTF_16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
 
 
@@ -21,7 +20,7 @@ def read_line() -> str:
         raise CommandFailed(
             "standard input is UTF-16, as some programs on Windows write it: give it as UTF-8", EXIT_BAD_INPUT
         )
-    return data.removeprefix(_UTF_8_BOM).decode("utf-8", "surrogateescape")
+    return data.decode("utf-8-sig", "surrogateescape")
 
 
 def prompt_password(prompt: str) -> str:

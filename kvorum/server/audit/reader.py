@@ -8,9 +8,9 @@ line is tolerated.
 
 from __future__ import annotations
 
-import codecs
 import gzip
 import io
+import json
 import zlib
 from collections.abc import Callable, Iterator
 from datetime import datetime
@@ -76,8 +76,9 @@ def read_entries(file: io.BufferedReader, warn: Callable[[str], None]) -> Iterat
 
 def _open_text(file: io.BufferedReader) -> io.TextIOWrapper[Any]:
     source: Any = gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
-    is_utf16 = source.peek(2)[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # PowerShell's redirection
-    return io.TextIOWrapper(source, "utf-16" if is_utf16 else "utf-8-sig", "replace")
+    # Three bytes reveal only a byte order mark. More would take the zeros of a truncated log for UTF-32.
+    encoding = json.detect_encoding(source.peek(3)[:3])
+    return io.TextIOWrapper(source, encoding, "replace")
 
 
 def _parse(raw: str) -> Entry | None:

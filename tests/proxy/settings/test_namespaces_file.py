@@ -154,3 +154,9 @@ def test_numbers_may_be_quoted() -> None:
 
 def test_error_points_out_no_break_space() -> None:
     assert "no-break space" in parse_error(ALPHA.replace("name: ", "name:\xa0"))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_tab_after_a_value_is_accepted(encoding: str) -> None:
+    with_tab = ALPHA.replace("[alice]", "[alice]\t# the owner").replace("name: alpha", "name: alpha\t")
+    assert parse_namespaces_file(with_tab.encode(encoding), "file") == parse_namespaces_file(ALPHA, "file")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import binascii
 import codecs
+import json
 import re
 import warnings
 from typing import TYPE_CHECKING, Final
@@ -19,8 +20,8 @@ _BLOCK: Final = re.compile(rb"^-----BEGIN ([A-Z0-9 ]+)-----([A-Za-z0-9+/=\s]*+)-
 def normalize(data: bytes) -> bytes:
     """The text with its blocks in the strict layout of RFC 7468. Damaged and encrypted ones stay as they are."""
     # Windows PowerShell redirects output as UTF-16. Decoding a file with mixed encodings would lose blocks.
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) and b"-----BEGIN" not in data:
-        data = data.decode("utf-16", errors="replace").encode()
+    if b"-----BEGIN" not in data:
+        data = data.decode(json.detect_encoding(data), errors="replace").encode()
     data = b"\n".join(data.replace(codecs.BOM_UTF8, b"").splitlines())
     return _BLOCK.sub(_rewrap, _JOINED_END.sub(rb"\1\n", data))
 

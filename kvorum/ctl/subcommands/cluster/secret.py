@@ -3,8 +3,8 @@
 Only a tenant's certificate and the checks of a rotation need the cluster.
 """
 
-import codecs
 import hashlib
+import json
 import os
 import random
 import shlex
@@ -148,7 +148,7 @@ def _names(flags: ParsedFlags) -> list[str]:
         try:
             with nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as source:
                 data = source.read(NAMES_MAX_BYTES + 1)
-            text = data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig")
+            text = data.decode(json.detect_encoding(data))
         except (OSError, UnicodeDecodeError) as error:
             problem = format_os_error(error) if isinstance(error, OSError) else "it is not UTF-8 or UTF-16 text"
             raise CommandFailed(f"--names-file: {problem}", EXIT_BAD_ARGUMENTS) from None

@@ -7,7 +7,7 @@ has no key or has an invalid line is rejected with BackupError.
 from __future__ import annotations
 
 import base64
-import codecs
+import json
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -45,10 +45,8 @@ def read_key_file(path: str) -> Keys:
 def parse_keys(content: bytes) -> Keys:
     if len(content) > MAX_FILE_BYTES:
         raise ValueError(f"it is larger than {MAX_FILE_BYTES >> 20} MiB")
-    # Windows PowerShell redirects output as UTF-16, and some editors add a byte order mark to UTF-8.
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = content.decode("utf-16" if is_utf16 else "utf-8-sig")
+        text = content.decode(json.detect_encoding(content))
     except UnicodeDecodeError:
         raise ValueError(f"it is not UTF-8 text; write each key in base64, or {HOW_TO_GENERATE}") from None
     secrets = []
