@@ -18,30 +18,50 @@ ALLOWED: WatchVerdict
 DENIED: WatchVerdict
 
 class RelayedRenewalRequest(_message.Message):
-    __slots__ = ("ID", "token", "number")
+    __slots__ = ("ID", "token", "number", "offers_batches", "batch_ids", "batch_tokens")
     ID_FIELD_NUMBER: _ClassVar[int]
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
+    OFFERS_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    BATCH_IDS_FIELD_NUMBER: _ClassVar[int]
+    BATCH_TOKENS_FIELD_NUMBER: _ClassVar[int]
     ID: int
     token: bytes
     number: int
-    def __init__(self, ID: _Optional[int] = ..., token: _Optional[bytes] = ..., number: _Optional[int] = ...) -> None: ...
+    offers_batches: bool
+    batch_ids: _containers.RepeatedScalarFieldContainer[int]
+    batch_tokens: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, ID: _Optional[int] = ..., token: _Optional[bytes] = ..., number: _Optional[int] = ..., offers_batches: _Optional[bool] = ..., batch_ids: _Optional[_Iterable[int]] = ..., batch_tokens: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class RelayedRenewalResponse(_message.Message):
-    __slots__ = ("header", "ID", "TTL", "error_code", "error_message", "number")
+    __slots__ = ("header", "ID", "TTL", "error_code", "error_message", "number", "accepts_batches", "batch_numbers", "batch_ttls")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ID_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
     ERROR_CODE_FIELD_NUMBER: _ClassVar[int]
     ERROR_MESSAGE_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    BATCH_NUMBERS_FIELD_NUMBER: _ClassVar[int]
+    BATCH_TTLS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     ID: int
     TTL: int
     error_code: int
     error_message: str
     number: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., ID: _Optional[int] = ..., TTL: _Optional[int] = ..., error_code: _Optional[int] = ..., error_message: _Optional[str] = ..., number: _Optional[int] = ...) -> None: ...
+    accepts_batches: bool
+    batch_numbers: _containers.RepeatedScalarFieldContainer[int]
+    batch_ttls: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., ID: _Optional[int] = ..., TTL: _Optional[int] = ..., error_code: _Optional[int] = ..., error_message: _Optional[str] = ..., number: _Optional[int] = ..., accepts_batches: _Optional[bool] = ..., batch_numbers: _Optional[_Iterable[int]] = ..., batch_ttls: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class BatchedRenewals(_message.Message):
+    __slots__ = ("ids", "users")
+    IDS_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    ids: _containers.RepeatedScalarFieldContainer[int]
+    users: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, ids: _Optional[_Iterable[int]] = ..., users: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class EncodedEvents(_message.Message):
     __slots__ = ("header", "watch_id", "fragment", "events")

@@ -108,6 +108,9 @@ HAS_FORWARDED_USER: Final = 16
 PROBE: Final = 8
 """Flag of a READ whose data is discarded, such as a health check. It does not wait for parked requests."""
 
+BATCHED: Final = 32
+"""Flag of a LEASE_KEEP_ALIVE whose body is a `BatchedRenewals`. It skips the leases that wait for parked requests."""
+
 DESCRIBE_IMMEDIATELY: Final = b"\x20\x01"
 """A serialized `DescribeRequest(immediate=True)`, which does not wait for parked requests either."""
 
@@ -177,7 +180,7 @@ def pack_batch(
 
 def read_waits_for(op: int, flags: int, body: bytes) -> int:
     """The parts of its keyspace's state that a read depends on (`ops.py`)."""
-    if flags & PROBE or (body in HEALTH_PROBES and op == Op.RANGE):
+    if flags & (PROBE | BATCHED) or (body in HEALTH_PROBES and op == Op.RANGE):
         return 0
     return CALLER if body == DESCRIBE_IMMEDIATELY and op == Op.DESCRIBE else WAITS_FOR[op]
 

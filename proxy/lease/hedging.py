@@ -11,10 +11,10 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields
-from kvorum.pb.relay_pb2 import RelayedRenewalRequest, RelayedRenewalResponse
-from kvorum.proxy.lease.renewals import LeaseKey, Renewal, id_of
+from kvorum.pb.relay_pb2 import RelayedRenewalResponse
+from kvorum.proxy.lease.encoding import encode_renewal
+from kvorum.proxy.lease.renewals import Renewal, id_of
 
 HEDGE_AFTER_S: Final = 0.5
 HEDGE_CHECK_S: Final = 0.25
@@ -25,11 +25,6 @@ MAX_HEDGED: Final = 2000
 
 OpenElsewhere = Callable[[str, CallHandler, Fields, float], ClientStream | None]
 """See `Upstream.open_elsewhere`."""
-
-
-def encode_renewal(key: LeaseKey, number: int) -> bytes:
-    lease_id, token = (key, "") if isinstance(key, int) else key
-    return codec.frame(RelayedRenewalRequest(ID=lease_id, token=token.encode(), number=number).SerializeToString())
 
 
 class Hedge:

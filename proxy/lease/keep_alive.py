@@ -36,6 +36,7 @@ from kvorum.proxy.callers.resolver import Caller, Callers
 from kvorum.proxy.forward import calls
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.forward.terms import HEAD_BYTES, TermTracker
+from kvorum.proxy.lease.encoding import RenewalEncoder
 from kvorum.proxy.lease.hedging import (
     HEDGE_AFTER_S,
     HEDGE_CHECK_S,
@@ -43,9 +44,8 @@ from kvorum.proxy.lease.hedging import (
     MAX_HEDGED,
     Hedge,
     OpenElsewhere,
-    encode_renewal,
 )
-from kvorum.proxy.lease.renewals import LeaseKey, Renewal, Renewals
+from kvorum.proxy.lease.renewals import LeaseKey, Renewal, Renewals, UnmatchedResponse
 from kvorum.proxy.tenants.tenant import Tenant
 
 MAX_PENDING: Final = 1024
@@ -63,10 +63,10 @@ STALL_TIMEOUT_S: Final = 15.0
 BACKOFF: Final = Backoff(0.05, 1.0)
 """The backoff between upstream streams that yield no response."""
 
-HOLD_S: Final = 0.25
+HOLD_S: Final = 0.4
 MIN_HOLD_STREAMS: Final = 100
 """With this many client streams, periodic renewals wait for the next multiple of HOLD_S, so that the proxy and the
-member wake up once for all of them. The Go client repeats a request after 0.5 s."""
+member wake up once for all of them. The Go client repeats a request after 0.5 s, so a longer hold is of no use."""
 
 MIN_PERIOD_S: Final = 1.0
 MIN_REMAINING_S: Final = 3.0
@@ -235,6 +235,7 @@ class _SharedUpstream:
         self.clients: dict[int, KeepAliveStream] = {}
         self._requires_leader = requires_leader
         self._stream: ClientStream | None = None
+        self._encoder = RenewalEncoder()
         self._flush_armed = False
         self._backoff_s = 0.0
         self._backoff_timer: Timer | None = None
@@ -285,14 +286,15 @@ class _SharedUpstream:
                 return
             handler = calls.StreamCallbacks(self._on_response, self._on_stream_end, self.schedule_flush)
             self._stream = self.service.upstream.open(KEEP_ALIVE, handler, self.key.metadata)
+            self._encoder = RenewalEncoder()
         stream = self._stream
         while renewals.has_queued and stream is self._stream and stream.writable:
             now = self.service.now()
             leases = renewals.take_due(now, SEND_LEASES)
             self.service.pools.upstream_renewals += len(leases)
             self.service.pools.renewal_batches += 1
-            numbered = enumerate(leases, renewals.renewals - len(leases) + 1)
-            stream.send_framed(b"".join([encode_renewal(key, number) for number, key in numbered]))
+            first_number = renewals.renewals - len(leases) + 1
+            stream.send_framed(self._encoder.encode(leases, first_number))
         self.arm_timer()
         if self._hedge_timer is None and renewals.needs_stream:
             self._hedge_timer = self.service.call_later(HEDGE_AFTER_S, self._hedge)
@@ -362,14 +364,36 @@ class _SharedUpstream:
             return
         try:
             response = RelayedRenewalResponse.FromString(message)
-            requests = self.renewals.on_response(response, response.number)
-        except (DecodeError, ValueError):  # later responses cannot be matched to their requests
+            if response.accepts_batches:
+                self._encoder.on_accepted()
+            elif response.batch_numbers:
+                self._complete_batch(response)
+            else:
+                number = response.number
+                response.ClearField("number")  # a client that is itself a proxy would take it for one of its own
+                self._complete(response, number)
+        except (DecodeError, UnmatchedResponse):  # later responses cannot be matched to their requests
             stream.cancel()
             return
+        if self.renewals.has_queued:
+            self.schedule_flush()
+        self.arm_timer()
+
+    def _complete_batch(self, batch: RelayedRenewalResponse) -> None:
+        """Completes each renewal as if it had its own response. Raises UnmatchedResponse."""
+        if len(batch.batch_numbers) != len(batch.batch_ttls):
+            raise UnmatchedResponse("a batch needs one TTL for each renewal")
+        response = RelayedRenewalResponse(header=batch.header)
+        for number, ttl_s in zip(batch.batch_numbers, batch.batch_ttls, strict=True):
+            response.ID = self.renewals.lease_id_of(number)
+            response.TTL = ttl_s
+            self._complete(response, number)
+
+    def _complete(self, response: RelayedRenewalResponse, number: int) -> None:
+        """Gives a renewal's response to the clients that wait for it. Raises UnmatchedResponse."""
+        requests = self.renewals.on_response(response, number)
         self._backoff_s = 0.0
-        if response.number:  # a client that is itself a proxy would take it for one of its own numbers
-            response.ClearField("number")
-            message = response.SerializeToString()
+        message = response.SerializeToString()
         if not response.error_code:
             self.service.terms.head = message[:HEAD_BYTES]
             self._last_response = message
@@ -380,9 +404,6 @@ class _SharedUpstream:
                 client.end(response.error_code, response.error_message)
             elif client is not None:
                 client.reply(token, message, response.TTL)
-        if self.renewals.has_queued:
-            self.schedule_flush()
-        self.arm_timer()
 
     def _on_stream_end(self, code: int, text: str, _trailers: codec.Metadata) -> None:
         if self._stream is None:  # `close` has cancelled it

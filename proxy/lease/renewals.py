@@ -43,6 +43,10 @@ LeaseKey = int | tuple[int, str]
 """A lease ID; with the caller's token if the stream serves several, since a renewal is authorized for only one."""
 
 
+class UnmatchedResponse(ValueError):
+    """An upstream response belongs to no renewal in flight."""
+
+
 def id_of(key: LeaseKey) -> int:
     return key if isinstance(key, int) else key[0]
 
@@ -184,14 +188,20 @@ class Renewals:
             taken.append(key)
         return taken
 
+    def lease_id_of(self, number: int) -> int:
+        """The lease of a renewal in flight. Raises UnmatchedResponse if there is none with this number."""
+        if number not in self._in_flight:
+            raise UnmatchedResponse(f"response to the unknown renewal {number}")
+        return id_of(self._in_flight[number][0])
+
     def on_response(
         self, reply: LeaseKeepAliveResponse | RelayedRenewalResponse, number: int = 0
     ) -> list[KeepAliveRef]:
         """Returns the requests that an upstream response completes. One without a number belongs to the oldest renewal
-        (L7). Raises ValueError if it matches none."""
+        (L7). Raises UnmatchedResponse if it matches none."""
         number = number or next(iter(self._in_flight), 0)
         if number not in self._in_flight or id_of(self._in_flight[number][0]) != reply.ID:
-            raise ValueError(f"out-of-order response for lease {reply.ID:016x}")
+            raise UnmatchedResponse(f"out-of-order response for lease {reply.ID:016x}")
         key, lease = self._in_flight.pop(number)
         if not self._queue:
             self._window = MAX_IN_FLIGHT

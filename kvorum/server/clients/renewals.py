@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Final
 
 from kvorum.base.wire.call import ServerCall
@@ -38,19 +38,26 @@ class Renewals:
         self._older_expire_at = self._recent_expire_at = 0.0
 
     def record(self, keyspace: Hashable, session: Session, response: bytes) -> None:
-        """Takes a LeaseKeepAliveResponse. Whole generations are dropped once expired, so nothing is ever swept."""
-        renewal, now = _parse(response), self._now()
+        """Takes a LeaseKeepAliveResponse."""
+        renewal = _parse(response)
+        self.record_all(keyspace, session, ((renewal.ID, renewal.TTL),))
+
+    def record_all(self, keyspace: Hashable, session: Session, renewals: Iterable[tuple[int, int]]) -> None:
+        """Takes lease IDs with their TTLs. Whole generations are dropped once expired, so nothing is ever swept."""
+        now = self._now()
         if now >= self._older_expire_at or len(self._recent) >= MAX_ENTRIES // 2:
             self._older, self._older_expire_at = self._recent, self._recent_expire_at
             self._recent, self._recent_expire_at = {}, now
-        key, ttl_s = (keyspace, renewal.ID), renewal.TTL
-        self._older.pop(key, None)
-        if ttl_s <= 0:
-            self._recent.pop(key, None)
-            return
-        self._recent[key] = session, now + ttl_s
-        if now + ttl_s > self._recent_expire_at:
-            self._recent_expire_at = now + ttl_s
+        for lease_id, ttl_s in renewals:
+            key = keyspace, lease_id
+            self._older.pop(key, None)
+            if ttl_s <= 0:
+                self._recent.pop(key, None)
+                continue
+            expires_at = now + ttl_s
+            self._recent[key] = session, expires_at
+            if expires_at > self._recent_expire_at:
+                self._recent_expire_at = expires_at
 
     def current(self) -> Iterator[tuple[Session, int]]:
         """The lease IDs that were renewed within their TTL. Renewals may be recorded during the iteration."""

@@ -2,7 +2,7 @@
 
 Other members respond with NOT_LEADER, and the front forwards the request to the leader. There it may wait for the first
 entry of the term, for a quorum to confirm leadership, for a revocation in flight or, if the lease is unknown, for
-grants made through other members.
+grants made through other members. A batch of renewals never waits: it leaves those that would to single requests.
 """
 
 from __future__ import annotations
@@ -11,7 +11,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from google.protobuf.message import DecodeError
+
 from kvorum import errors
+from kvorum.base.protocol.relayed_renewals import MAX_BATCH_RENEWALS
 from kvorum.errors import ApiError
 from kvorum.node.apply.leadership import Leadership
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
@@ -20,7 +23,8 @@ from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.outbox import Outbox, Requester
 from kvorum.node.apply.read_index import ReadIndex
 from kvorum.node.apply.reads.sliced import ReadRequest
-from kvorum.node.links.requests import NOT_LEADER, Op, pack_read
+from kvorum.node.links.requests import BATCHED, NOT_LEADER, Op, is_valid_user, pack_read
+from kvorum.pb.relay_pb2 import BatchedRenewals, RelayedRenewalResponse
 from kvorum.pb.rpc_pb2 import (
     LeaseKeepAliveRequest,
     LeaseKeepAliveResponse,
@@ -29,6 +33,9 @@ from kvorum.pb.rpc_pb2 import (
 )
 
 MAX_WAITING: Final = 100_000
+
+BATCH_BUDGET_S: Final = 0.004
+"""For the permission checks of a batch, each of which may have to visit a million keys."""
 
 
 class _LeaseRequest(NamedTuple):
@@ -57,7 +64,41 @@ class LeaseReads:
 
     def keep_alive(self, request: ReadRequest) -> None:
         """Renews a lease. If a revocation is in flight, the response waits for it (L9). Raises DecodeError."""
-        self._try_keep_alive(self._with_deadline(request), request.is_current)
+        if request.flags & BATCHED:
+            self._renew_batch(request)
+        else:
+            self._try_keep_alive(self._with_deadline(request), request.is_current)
+
+    def _renew_batch(self, request: ReadRequest) -> None:
+        """Renews the leases for which a single request would succeed immediately, and replies with 0 for the others.
+
+        The front repeats those singly, so only that path waits, or reports an error or an unknown lease.
+        """
+        batch = BatchedRenewals.FromString(request.body)
+        lease_ids = list(batch.ids)
+        if len(lease_ids) > MAX_BATCH_RENEWALS or len(batch.users) not in (0, len(lease_ids)):
+            raise DecodeError("invalid batch of renewals")
+        if not self.leadership.is_leader:
+            self.outbox.fail(request.requester, request.sequence, NOT_LEADER, "")
+            return
+        keyspace = request.keyspace
+        header = keyspace.store.header()  # before the renewals (L11)
+        now = self.now()
+        ttls_s = [0] * len(lease_ids)
+        if keyspace.users.enabled:  # without users, every renewal is denied
+            for position, (lease_id, user) in enumerate(zip(lease_ids, batch.users, strict=False)):
+                if _may_renew(keyspace, user, lease_id):
+                    ttls_s[position] = _renew_immediately(keyspace, lease_id, now)
+                if self.now() > now + BATCH_BUDGET_S:
+                    break
+        else:
+            ttls_s = [_renew_immediately(keyspace, lease_id, now) for lease_id in lease_ids]
+        renewed = len(ttls_s) - ttls_s.count(0)
+        self.metrics.renewed_leases += renewed
+        if keyspace.address:  # a named keyspace counts its renewals as reads, and has counted the batch as one
+            keyspace.reads += renewed - 1
+        reply = header + RelayedRenewalResponse(batch_ttls=ttls_s).SerializeToString()
+        self.outbox.reply(request.requester, request.sequence, reply)
 
     def time_to_live(self, request: ReadRequest) -> None:
         self._try_time_to_live(self._with_deadline(request))
@@ -144,3 +185,25 @@ class LeaseReads:
             self._waiting.append(request)
         else:
             self.outbox.fail(request.requester, request.sequence, *errors.REQUEST_TOO_MANY_REQUESTS)
+
+
+def _may_renew(keyspace: KeyspaceMachine, user: bytes, lease_id: int) -> bool:
+    """Whether the user passes the check of a single renewal. It may come from a peer, so it is validated first."""
+    if not is_valid_user(user):
+        return False
+    try:
+        keyspace.check_read(Op.LEASE_KEEP_ALIVE, user, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
+    except ApiError:
+        return False
+    return True
+
+
+def _renew_immediately(keyspace: KeyspaceMachine, lease_id: int, now: float) -> int:
+    """Returns the lease's TTL, or 0 if it is unknown or the response would have to wait."""
+    if keyspace.has_parked_change_of(lease_id):
+        return 0
+    try:
+        ttl_s = keyspace.lessor.keep_alive(lease_id, now)
+    except ApiError:  # leadership is not confirmed
+        return 0
+    return 0 if ttl_s == WAIT else ttl_s

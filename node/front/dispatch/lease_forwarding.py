@@ -46,6 +46,7 @@ class _PendingQuery(ServerCall):
     flags: int
     user: bytes
     address: bytes
+    count: int
     deadline: float
     sent_to: int = NO_MEMBER
     sent_at: float = 0.0
@@ -82,9 +83,16 @@ class LeaseForwarder:
         return len(self._pending)
 
     def query(
-        self, call: ServerCall, op: int, body: bytes, flags: int = 0, user: bytes = b"", address: bytes = b""
+        self,
+        call: ServerCall,
+        op: int,
+        body: bytes,
+        flags: int = 0,
+        user: bytes = b"",
+        address: bytes = b"",
+        count: int = 1,
     ) -> None:
-        """Queries the leader on behalf of `user`. The call gets the response.
+        """Queries the leader on behalf of `user`. The call gets the response. A batch counts as `count` requests.
 
         A timeout fails with `request timed out`, or `no leader` if there was none (L12).
         """
@@ -96,10 +104,11 @@ class LeaseForwarder:
         request_id = self._next_request_id
         self._next_request_id += 1
         now = self.calls.now()
-        pending = _PendingQuery(self, request_id, call, op, body, flags, user, address, now + self.calls.timeout_s)
+        deadline = now + self.calls.timeout_s
+        pending = _PendingQuery(self, request_id, call, op, body, flags, user, address, count, deadline)
         self._pending[request_id] = pending
-        self._by_op[op] += 1
-        self._by_tenant[op, address] += 1
+        self._by_op[op] += count
+        self._by_tenant[op, address] += count
         self._send_to_leader(pending, now)
 
     def on_leader(self, leader: int) -> None:
@@ -148,8 +157,8 @@ class LeaseForwarder:
         if (query := self._pending.pop(request_id, None)) is None:
             return
         self.calls.table.pop(FIRST_FORWARD_SEQUENCE + request_id, None)
-        self._by_op[query.op] -= 1
-        self._by_tenant[query.op, query.address] -= 1
+        self._by_op[query.op] -= query.count
+        self._by_tenant[query.op, query.address] -= query.count
         if not self._by_tenant[query.op, query.address]:
             del self._by_tenant[query.op, query.address]
         query.call.respond(code, text, message)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from kvorum import errors
@@ -51,8 +52,13 @@ class KeyspaceCalls:
     def read(self, call: ServerCall, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
         self._reads.read(call, op, body, flags, self._user or user, self._address)
 
-    def query_leader(self, call: ServerCall, op: int, body: bytes, flags: int = 0, user: bytes = b"") -> None:
-        self._leader_reads.query(call, op, body, flags, self._user or user, self._address)
+    def query_leader(
+        self, call: ServerCall, op: int, body: bytes, flags: int = 0, user: bytes = b"", count: int = 1
+    ) -> None:
+        self._leader_reads.query(call, op, body, flags, self._user or user, self._address, count)
+
+    def call_soon(self, callback: Callable[[], None]) -> None:
+        self._leader_reads.call_soon(callback)
 
     def send_change(self, call: ServerCall, op: int, body: bytes) -> None:
         if self.keyspace_id:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -13,9 +13,12 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import strip_bearer
 from kvorum.base.protocol.relayed_renewals import (
+    ACCEPTS_BATCHES,
     FORWARDED_NAME,
+    MAX_BATCH_RENEWALS,
     MAX_TOKEN_BYTES,
     PER_RENEWAL_TOKEN,
+    check_batch,
     encode_error,
     with_number,
 )
@@ -35,8 +38,8 @@ from kvorum.node.front.member import (
 )
 from kvorum.node.front.services.kv import parsing, read_handler
 from kvorum.node.front.services.streams import OpenStream
-from kvorum.node.links.requests import LINEARIZABLE, Op
-from kvorum.pb.relay_pb2 import RelayedRenewalRequest
+from kvorum.node.links.requests import BATCHED, INTERNAL_USER, LINEARIZABLE, Op
+from kvorum.pb.relay_pb2 import BatchedRenewals, RelayedRenewalRequest, RelayedRenewalResponse
 from kvorum.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -44,6 +47,7 @@ from kvorum.pb.rpc_pb2 import (
     LeaseLeasesRequest,
     LeaseRevokeRequest,
     LeaseTimeToLiveRequest,
+    ResponseHeader,
 )
 from kvorum.server.clients.renewals import note_grant
 
@@ -113,6 +117,10 @@ def strip_unknown_fields(message_type: type[Message], message: bytes) -> bytes:
     return request.SerializeToString()
 
 
+def _encode_request(lease_id: int) -> bytes:
+    return LeaseKeepAliveRequest(ID=lease_id).SerializeToString()
+
+
 class RenewalBatch:
     """Runs the callbacks together, `HOLD_S` after the first was added."""
 
@@ -144,6 +152,23 @@ class _Renewal(ServerCall):
         self._stream.on_failed(self._token, code, text)
 
 
+class _BatchedRenewals(ServerCall):
+    """Renewals that share one query to the leader. `users` has the packed user of each, by token."""
+
+    __slots__ = ("_stream", "_users")
+
+    def __init__(self, stream: KeepAliveStream, users: dict[int, bytes]) -> None:
+        self._stream = stream
+        self._users = users
+
+    def reply(self, message: bytes) -> None:
+        self._stream.on_batch_served(self._users, RelayedRenewalResponse.FromString(message))
+
+    def fail(self, code: int, text: str) -> None:
+        for token in self._users:
+            self._stream.on_failed(token, code, text)
+
+
 class KeepAliveStream(OpenStream):
     """One LeaseKeepAlive stream: one response per request, in request order (L7).
 
@@ -151,6 +176,9 @@ class KeepAliveStream(OpenStream):
 
     On a proxy's stream, each request carries the token of its caller and a number (`relayed_renewals.py`). A numbered
     request joins the order of responses only when its response is ready.
+
+    The renewals of a batch are pending like numbered ones, but those whose users are known at the same time share a
+    query. The leader serves only the ones that succeed immediately, and the others are repeated singly.
     """
 
     def __init__(self, member: Member, stream: ReplyStream) -> None:
@@ -166,6 +194,10 @@ class KeepAliveStream(OpenStream):
         """The numbers of pending numbered requests. Their tokens are negative."""
         self._last_numbered_token = 0
         self._newest_served_token = 0
+        self._gathered: dict[int, bytes] = {}
+        """The users of batched renewals for the next query, by token."""
+        self._batch_responses: list[bytes] = []
+        self._is_paused = False
         member.streams[self] = None
 
     def on_message(self, message: bytes) -> None:
@@ -177,17 +209,23 @@ class KeepAliveStream(OpenStream):
             self._member.count_stream_failure(KEEP_ALIVE, CancelReason.BAD_MESSAGE)
             self._close(*unmarshal_error(error))
             return
+        if parsed.offers_batches:
+            self._batch_responses.append(ACCEPTS_BATCHES)
+            self.on_writable()
+        if parsed.batch_ids:
+            self._on_batch(parsed, len(message))
+            return
         if parsed.number:
             token = self._last_numbered_token = self._last_numbered_token - 1
             self._numbers[token], self._relayed[token] = parsed.number, parsed.ID
         else:
             token = self._first_token + len(self._responses)
             self._responses.append(None)
-        if self._pending_count == MAX_PENDING_KEEP_ALIVES:
-            self._stream.pause_reading()
+        self._pause_if_full()
         lease_id = parsed.ID
         if self.caller.token == PER_RENEWAL_TOKEN:
-            self._renew_relayed(token, lease_id, parsed.token)
+            self._relayed[token] = lease_id
+            self._resolve_relayed(token, parsed.token, partial(self._query, token, _encode_request(lease_id)))
             return
         request = strip_unknown_fields(LeaseKeepAliveRequest, message)
         if len(self._member.streams) >= MIN_HOLD_STREAMS and self._may_hold(lease_id):
@@ -197,10 +235,15 @@ class KeepAliveStream(OpenStream):
 
     @property
     def _pending_count(self) -> int:
-        return len(self._responses) + len(self._numbers)
+        return len(self._responses) + len(self._numbers) + len(self._batch_responses) * MAX_BATCH_RENEWALS
 
-    def _renew_relayed(self, token: int, lease_id: int, auth_token: bytes) -> None:
-        self._relayed[token] = lease_id
+    def _pause_if_full(self) -> None:
+        if self._pending_count >= MAX_PENDING_KEEP_ALIVES and not self._is_paused:
+            self._is_paused = True
+            self._stream.pause_reading()
+
+    def _resolve_relayed(self, token: int, auth_token: bytes, on_user: Callable[[bytes], None]) -> None:
+        """Finds the user of a relayed renewal, or fails the renewal."""
         if len(auth_token) > MAX_TOKEN_BYTES:  # no header limit applies, and a lookup would retain it
             self.on_failed(token, *errors.INVALID_AUTH_TOKEN)
             return
@@ -209,7 +252,11 @@ class KeepAliveStream(OpenStream):
             caller = Caller(self.caller.needs_leader, forwarded_name=auth_token[len(FORWARDED_NAME) :])
         else:
             caller = Caller(self.caller.needs_leader, token=strip_bearer(text))
-        self._renew(caller, token, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
+        self._resolve(caller, on_user)
+
+    def _resolve(self, caller: Caller, on_user: Callable[[bytes], None]) -> None:
+        # As a release, because other calls that wait for their tokens must not get it rejected.
+        resolve_user(self._member, caller, on_user, is_release=True)
 
     def _may_hold(self, lease_id: int) -> bool:
         """Whether this request repeats the previous one, whose renewal has at least half its TTL left."""
@@ -221,13 +268,78 @@ class KeepAliveStream(OpenStream):
         return last.ID == lease_id and period_s <= last.TTL / 2
 
     def _renew(self, caller: Caller, token: int, request: bytes) -> None:
-        query_leader = self._member.calls.query_leader
-        resolve_user(
-            self._member,
-            caller,
-            lambda user: query_leader(_Renewal(self, token), Op.LEASE_KEEP_ALIVE, request, 0, user),
-            is_release=True,  # other calls that wait for their tokens must not get it rejected
-        )
+        self._resolve(caller, partial(self._query, token, request))
+
+    def _query(self, token: int, request: bytes, user: bytes) -> None:
+        self._member.calls.query_leader(_Renewal(self, token), Op.LEASE_KEEP_ALIVE, request, 0, user)
+
+    def _on_batch(self, batch: RelayedRenewalRequest, size_bytes: int) -> None:
+        is_relaying = self.caller.token == PER_RENEWAL_TOKEN
+        try:
+            check_batch(batch, size_bytes, is_relaying=is_relaying)
+        except ValueError as error:
+            self._member.count_stream_failure(KEEP_ALIVE, CancelReason.BAD_MESSAGE)
+            self._close(Code.INVALID_ARGUMENT, f"invalid batch of renewals: {error}")
+            return
+        count = len(batch.batch_ids)
+        first_token = self._last_numbered_token - 1
+        tokens = range(first_token, first_token - count, -1)
+        self._last_numbered_token = tokens[-1]
+        self._numbers.update(zip(tokens, range(batch.number, batch.number + count), strict=True))
+        self._relayed.update(zip(tokens, batch.batch_ids, strict=True))
+        self._pause_if_full()
+        if is_relaying:
+            for token, auth_token in zip(tokens, batch.batch_tokens, strict=True):
+                self._resolve_relayed(token, auth_token, partial(self._gather, (token,)))
+        else:
+            self._resolve(self.caller, partial(self._gather, tokens))
+
+    def _gather(self, tokens: Iterable[int], user: bytes) -> None:
+        """Adds renewals to the next query. It does not wait for the whole batch, because a token's lookup may wait."""
+        if not self._gathered:
+            self._member.calls.call_soon(self._query_gathered)
+        self._gathered.update(dict.fromkeys(tokens, user))
+
+    def _query_gathered(self) -> None:
+        gathered = list(self._gathered.items())
+        self._gathered.clear()
+        for start in range(0, len(gathered), MAX_BATCH_RENEWALS):
+            users = dict(gathered[start : start + MAX_BATCH_RENEWALS])
+            query = BatchedRenewals(ids=[self._relayed[token] for token in users])
+            if any(users.values()):
+                query.users.extend(users.values())
+            call = _BatchedRenewals(self, users)
+            # The query as a whole is the member's own. The leader authorizes each renewal for its user.
+            self._member.calls.query_leader(
+                call, Op.LEASE_KEEP_ALIVE, query.SerializeToString(), BATCHED, INTERNAL_USER, len(users)
+            )
+
+    def on_batch_served(self, users: dict[int, bytes], reply: RelayedRenewalResponse) -> None:
+        """Responds to the renewals that have succeeded, and repeats the others singly."""
+        if self._closed:
+            return
+        ttls_s = reply.batch_ttls or [0] * len(users)  # an earlier release has renewed none
+        renewed = {token: ttl_s for token, ttl_s in zip(users, ttls_s, strict=True) if ttl_s}
+        if renewed:
+            self._respond_together(renewed, reply.header)
+        for token in sorted(users.keys() - renewed.keys(), reverse=True):
+            self._query(token, _encode_request(self._relayed[token]), users[token])
+
+    def _respond_together(self, ttls_s: dict[int, int], header: ResponseHeader) -> None:
+        """Takes the TTLs of renewed leases, by token."""
+        self._newest_served_token = min(self._newest_served_token, *ttls_s)
+        lease_ids = list(map(self._relayed.pop, ttls_s))
+        numbers = list(map(self._numbers.pop, ttls_s))
+        self._record(zip(lease_ids, ttls_s.values(), strict=True))
+        response = RelayedRenewalResponse(header=header, batch_numbers=numbers, batch_ttls=ttls_s.values())
+        self._batch_responses.append(response.SerializeToString())
+        self.on_writable()
+
+    def _record(self, renewals: Iterable[tuple[int, int]]) -> None:
+        """Notes lease IDs with their TTLs for the list of clients."""
+        peer = self._stream.peer
+        if not peer.proxy_name:  # such a proxy lists its own clients
+            self._member.renewals.record_all(self._member.calls.keyspace_id, peer.session, renewals)
 
     def on_half_close(self) -> None:
         self._half_closed = True
@@ -241,9 +353,8 @@ class KeepAliveStream(OpenStream):
     def on_renewed(self, token: int, message: bytes) -> None:
         if token < self._newest_served_token:
             self._newest_served_token = token
-        peer = self._stream.peer
-        if not peer.proxy_name:  # such a proxy lists its own clients
-            self._member.renewals.record(self._member.calls.keyspace_id, peer.session, message)
+        response = LeaseKeepAliveResponse.FromString(message)
+        self._record(((response.ID, response.TTL),))
         self._respond(token, message)
 
     def on_failed(self, token: int, code: int, text: str) -> None:
@@ -267,14 +378,16 @@ class KeepAliveStream(OpenStream):
 
     def on_writable(self) -> None:
         """Sends the responses that are ready."""
+        while not self._closed and self._batch_responses and self._stream.writable:
+            self._stream.send(self._batch_responses.pop(0))
         responses = self._responses
-        full = self._pending_count >= MAX_PENDING_KEEP_ALIVES
         while not self._closed and responses and (response := responses[0]) is not None and self._stream.writable:
             responses.popleft()
             self._stream.send(response)
             self._last_response = response
             self._first_token += 1
-        if full and self._pending_count < MAX_PENDING_KEEP_ALIVES and not self._closed:
+        if self._is_paused and self._pending_count < MAX_PENDING_KEEP_ALIVES and not self._closed:
+            self._is_paused = False
             self._stream.resume_reading()
         if self._half_closed and not self._pending_count:
             self._close(0, "")
