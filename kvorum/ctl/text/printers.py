@@ -1,5 +1,6 @@
 """Prints keys, values and events in kvorumctl's `simple` and `fields` output formats."""
 
+from binascii import hexlify
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -27,7 +28,9 @@ class Style(NamedTuple):
     colours: bool = False
 
     def format_bytes(self, text: bytes) -> bytes:
-        return "".join([f"\\x{byte:02x}" for byte in text]).encode() if self.hex else text
+        if not self.hex or not text:
+            return text
+        return b"\\x" + hexlify(text, " ").replace(b" ", b"\\x")
 
     def colourize(self, line: bytes, colour: str) -> bytes:
         return b"\x1b[%sm%s\x1b[m" % (colour.encode(), line)

@@ -118,6 +118,8 @@ def test_member_add_prints_environment_for_the_new_member(printed):
 def test_hex_flag_encodes_keys_values_and_ids(printed):
     reply = RangeResponse(header=HEADER, kvs=[KeyValue(key=b"k1", value=b"\xff", lease=0x4D2)], count=1)
     assert printed("get k1 --hex", reply) == "\\x6b\\x31\n\\xff\n"
+    spaces = RangeResponse(header=HEADER, kvs=[KeyValue(key=b" x ")], count=1)
+    assert printed("get k1 --hex", spaces) == "\\x20\\x78\\x20\n\n"
     fields = printed("get k1 --hex -w fields", reply)
     assert fields.startswith('"ClusterID" : b5653608fdae86f1\n"MemberID" : f972f00a0b943bce\n')
     assert '"Key" : "k1"\n' in fields

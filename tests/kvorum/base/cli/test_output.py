@@ -17,6 +17,9 @@ from kvorum.pb.rpc_pb2 import PutResponse, RangeResponse, ResponseHeader, Respon
         ("größe\\", '"größe\\\\"'),
         ("\x7f\u200b\U000e0001", r'"\x7f\u200b\U000e0001"'),
         (b"", '""'),
+        ('{"a": "b\\n"}\n', r'"{\"a\": \"b\\n\"}\n"'),
+        (b'\a\b\f\r\t\v\\x07"\0', r'"\a\b\f\r\t\v\\x07\"\x00"'),
+        (b"\xc2\x80\xc2\xa0\xc3\xa9\x80\xe2\x82\xac\xe2\x82", r'"\u0080\u00a0é\x80€\xe2\x82"'),
     ],
 )
 def test_strings_are_quoted_like_go(text, expected):
