@@ -249,7 +249,7 @@ class RangeRead(SlicedRead):
             self._max_held_bytes = shares.whole_response
             return
         self._max_held_bytes = size_bytes
-        if self._pin is None and self._point[0] >= self._mvcc.oldest_revision:
+        if self._pin is None and self._mvcc.retains(self._point[0]):
             self._pin = self._mvcc.pin(self._point[0])
         if self._pointed_bytes > size_bytes and self._pin is not None and self._span_bytes is None:
             self._drop_rows()

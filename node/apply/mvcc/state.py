@@ -121,8 +121,15 @@ class MvccState:
         """The oldest revision whose rows are all still stored."""
         return min([self.compacted_revision, *(pin.revision for pin in self.pins)])
 
+    def retains(self, revision: int) -> bool:
+        """Whether the revision is at least `oldest_revision`.
+
+        It rarely looks at the pins: a transaction has one for each of its ranges, and may have thousands.
+        """
+        return revision >= self.compacted_revision or any(revision >= pin.revision for pin in self.pins)
+
     def pin(self, revision: int) -> Pin:
-        assert revision >= self.oldest_revision, "compaction may have deleted rows of this revision"
+        assert self.retains(revision), "compaction may have deleted rows of this revision"
         pin = Pin(revision)
         self.pins.add(pin)
         return pin
