@@ -4,11 +4,15 @@ A version is obsolete if its key has a later version at or below the compacted r
 revision, but not one exactly at it (C4, C5). The successor of each obsolete version was written since the previous
 compaction, so a compaction walks those rows and looks up their predecessors. If they are a large part of the store, one
 scan of the versions table is cheaper. Either way the cost is proportional to the writes since.
+
+Only the number of revisions is known in advance, and a transaction may have thousands of rows. So a walk gives way to a
+scan once it has cost as much.
 """
 
 from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
+from math import inf
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -47,6 +51,8 @@ class _Target(NamedTuple):
     compacted_before: int
     hashed: bool
     uses_scan: bool = False
+    retained_rows: float = inf
+    """Unknown after a restart."""
 
 
 class Compaction:
@@ -66,6 +72,7 @@ class Compaction:
         self._queue: deque[_Target] = deque()
         self._hash_run: HashRun | None = None
         self._position: bytes | None = None
+        self._walked_rows = 0
         self._hashes: list[KeyValueHash] = []
         self.deleted_versions = 0
         self.pins: Iterable[Pin] = ()
@@ -82,7 +89,7 @@ class Compaction:
         if len(self._queue) == _MAX_QUEUED:
             self._queue.pop()
         uses_scan = revision > 0 and retained_rows < (revision - before) * SCAN_FACTOR
-        self._queue.append(_Target(revision, before, hashed, uses_scan))
+        self._queue.append(_Target(revision, before, hashed, uses_scan, retained_rows))
         self._database.pending[COMPACTION_SCHEDULED] = _SCHEDULED.pack(revision)
         self.compacted_revision = revision
 
@@ -124,6 +131,9 @@ class Compaction:
             self._position = VERSIONS if target.uses_scan else history_lower_bound(max(self.finished_revision, 0))
         if self._scan_slice(target, rows) if target.uses_scan else self._walk_slice(target, rows):
             self._finish(target)
+        elif not target.uses_scan and target.revision > 0 and self._walked_rows * SCAN_FACTOR > target.retained_rows:
+            self._queue[0] = target._replace(uses_scan=True)
+            self._position = VERSIONS
         return not self._queue
 
     def release(self) -> None:
@@ -151,6 +161,7 @@ class Compaction:
                 obsolete[seeker.key()] = seeker.value()
         self._delete_versions(obsolete)
         self._position = row + b"\0" if row else self._position
+        self._walked_rows += walked
         return walked < count
 
     def _scan_slice(self, target: _Target, count: int) -> bool:
@@ -209,4 +220,5 @@ class Compaction:
         self._queue.popleft()
         self._hash_run = None
         self._position = None
+        self._walked_rows = 0
         self.finished_revision = target.revision

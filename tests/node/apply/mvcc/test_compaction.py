@@ -9,6 +9,7 @@ import pytest
 
 from kvorum import errors
 from kvorum.errors import ApiError, Status
+from kvorum.node.apply.mvcc import compaction
 from kvorum.node.apply.mvcc.history import KeyRanges
 from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END, LIVE_BYTES, VERSIONS
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -446,3 +447,35 @@ def test_key_ranges_contain_union_of_overlapping_ranges() -> None:
     assert b"\xff" in ranges
     assert b"" not in ranges
     assert b"a" not in KeyRanges([])
+
+
+def compact_large_transactions(path: Path, slice_rows: int, reopen_after: int = 0) -> tuple[object, int]:
+    """Compacts a few revisions with many rows. Returns the stored result, and the number of slices."""
+    store = StoreUnderTest(path)
+    names = [b"k%04d" % number for number in range(1000)]
+    store.txn([put_op(name) for name in names])
+    store.txn([put_op(name, b"new") for name in names[::10]])
+    store.txn([delete_op(name) for name in names[::15]])
+    store.txn([delete_op(name) for name in names[1::15]])
+    store.txn([put_op(name, b"later") for name in names[::20]])
+    store.store.compact_to(store.revision - 1, may_hash=False)
+    store.commit()
+    slices = 1
+    while not store.store.compaction.step(slice_rows):
+        if slices == reopen_after:
+            store.reopen()
+        slices += 1
+    result = list(store.database.scan_committed(b"", b"\xff")), store.store.compaction.freed_bytes
+    store.store.close()
+    return result, slices
+
+
+@pytest.mark.parametrize(("slice_rows", "reopen_after"), [(1, 0), (7, 0), (50, 0), (50, 2), (50, 6)])
+def test_walk_of_large_transactions_gives_way_to_a_scan_with_the_same_result(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, slice_rows: int, reopen_after: int
+) -> None:
+    result, slices = compact_large_transactions(tmp_path / "scan", slice_rows, reopen_after)
+    monkeypatch.setattr(compaction, "SCAN_FACTOR", 0)
+    walk_result, walk_slices = compact_large_transactions(tmp_path / "walk", slice_rows)
+    assert result == walk_result
+    assert reopen_after or slices < walk_slices / 2
