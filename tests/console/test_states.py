@@ -111,7 +111,7 @@ def test_gap_in_live_stays_marked_behind_later_events_and_a_search(page, api):
     put_many(api, [b"gap/later%d" % number for number in range(400)])
     held[0].continue_()
     see(page, "400 events")
-    gap = page.locator(".events li", has_text=f"Events were missed: revisions {start} to {start + 2}")
+    gap = page.locator(".events li", has_text=f"Events may have been missed: revisions {start} to {start + 2}")
     assert gap.count() == 1
     click(page, "Show older events")
     page.get_by_text("gap/later0", exact=True).wait_for()
@@ -264,3 +264,27 @@ def test_history_shows_deletions_and_says_where_it_ends(page, db):
         click(page, "Look for an earlier deletion")
     see(page, "The history ends here")
     assert ["deleted" in text for text in page.locator(".versions li").all_inner_texts()] == [True, False] * 2
+
+
+def test_time_for_which_a_lock_is_held_advances(page, api):
+    lease = api(rpc.LeaseGrantRequest(TTL=600)).ID
+    api(rpc.PutRequest(key=b"aging/%x" % lease, lease=lease))
+    page.clock.install()
+    page.goto("#/leases")
+    held = page.get_by_role("row").filter(has_text="aging").get_by_title("since revision")
+    held.wait_for()
+    page.clock.fast_forward("20:00")
+    held.filter(has_text="20 min").wait_for()
+    api(rpc.LeaseRevokeRequest(ID=lease))
+
+
+@pytest.mark.parametrize(
+    ("view", "field", "order"),
+    [("catalog", "Filter", "size"), ("clients", "User", "lag"), ("clients", "Watched key", "ping")],
+)
+def test_reload_restores_a_filter_and_the_order(page, view, field, order):
+    page.goto(f"#/{view}")
+    page.get_by_label(field, exact=True).fill("a?b&c")
+    page.get_by_label("Order").select_option(order)
+    page.reload()
+    assert [page.get_by_label(name, exact=True).input_value() for name in (field, "Order")] == ["a?b&c", order]

@@ -166,6 +166,7 @@ const send = (path, request, signal) => ask(`/v3/${path}`, { method: "POST", bod
 /** Sleeps, but returns immediately when the user leaves the page. */
 export function pause(ms, signal) {
   return new Promise((resolve) => {
+    if (signal?.aborted) return resolve();
     const finish = () => {
       clearTimeout(timer);
       signal?.removeEventListener("abort", finish);

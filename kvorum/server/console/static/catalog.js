@@ -4,6 +4,7 @@ import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
 import { fill, h } from "/console/dom.js";
 import { gauge, table } from "/console/tables.js";
+import { boundToUrl } from "/console/url.js";
 
 const EVERY_MS = 5000;
 const FIRST_MS = 1000; // a rate needs two samples
@@ -24,7 +25,7 @@ export async function open(main, signal) {
   const place = h("div", {}, h("p", { className: "notice" }, "Querying the member …"));
   const filter = h("input", { type: "search", placeholder: "Name, identity, state or alarm", "aria-label": "Filter", oninput: draw });
   const order = h("select", { "aria-label": "Order", onchange: draw }, Object.keys(ORDERS).map((one) => h("option", { value: one }, `Sort by ${one}`)));
-  main.append(h("h1", {}, "Keyspaces"), h("p", { className: "toolbar" }, filter, order), place);
+  main.append(h("h1", {}, "Keyspaces"), h("p", { className: "toolbar" }, boundToUrl("filter", filter), boundToUrl("sort", order)), place);
 
   function draw() {
     if (!keyspaces) return;

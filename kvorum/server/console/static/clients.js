@@ -4,6 +4,7 @@ import * as api from "/console/api.js";
 import { count, encode, lasting, rate, show, size } from "/console/bytes.js";
 import { fill, h } from "/console/dom.js";
 import { table } from "/console/tables.js";
+import { boundToUrl } from "/console/url.js";
 
 const EVERY_MS = 5000;
 const ORDERS = ["calls", "bytes", "lag", "ping", "unsent", "watches", "leases", "expiry"];
@@ -18,7 +19,7 @@ export async function open(main, signal, parameters) {
   const key = h("input", { type: "search", placeholder: "Watched key", "aria-label": "Watched key", onchange });
   const order = h("select", { "aria-label": "Order", onchange }, ORDERS.map((one) => h("option", { value: one }, `Sort by ${one}`)));
   if (address) main.append(h("h1", {}, `Client ${text(address)}`), h("p", {}, h("a", { href: "#/clients" }, "All clients")), place);
-  else main.append(h("h1", {}, "Clients"), h("p", { className: "toolbar" }, user, key, order), place);
+  else main.append(h("h1", {}, "Clients"), h("p", { className: "toolbar" }, boundToUrl("user", user), boundToUrl("key", key), boundToUrl("sort", order)), place);
   signal.addEventListener("abort", onchange);
 
   for (let isFirst = true; !signal.aborted; isFirst = false) {

@@ -7,7 +7,8 @@ import { draftOf } from "/console/drafts.js";
 import { editor, unsavedEdit } from "/console/editor.js";
 import { ENCODINGS } from "/console/encodings.js";
 import { showHistory } from "/console/history.js";
-import { keepCurrent } from "/console/refresh.js";
+import { keepCurrent, oneAtATime } from "/console/refresh.js";
+import { boundToUrl, parameter, setParameter } from "/console/url.js";
 import { textIn, formatsOf } from "/console/values.js";
 
 const PAGE = 100;
@@ -90,18 +91,17 @@ export async function open(main, signal, parameters) {
   const counts = new Map(); // folder -> the element with its number of keys
   let next = null;
   let listedAt = 0; // a revision
-  let turn = Promise.resolve();
-  /** Runs one listing at a time, so that a refresh and More cannot mix their entries. */
-  const inTurn = (work) => (turn = turn.then(work, work));
+  const inTurn = oneAtATime();
   const readPage = (from) => (view === "tree" ? children(prefix, from, end, signal) : plainPage(from, end, signal));
 
+  const listParameters = { in: show(prefix), ...(to !== null && { to: show(to) }), ...(view === "list" && { view }) };
   function line({ name: key, isFolder }) {
     const name = h("bdi", {}, show(view === "tree" && key !== prefix ? key.slice(prefix.length) : key));
     if (isFolder) {
       if (!counts.has(key)) counts.set(key, h("small", {}));
       return h("li", {}, h("a", { href: place(key), className: "folder" }, name), counts.get(key));
     }
-    const target = `#/keys?${new URLSearchParams({ ...Object.fromEntries(parameters), in: show(prefix), key: show(key) })}`;
+    const target = `#/keys?${new URLSearchParams({ ...listParameters, key: show(key) })}`;
     return h("li", {}, h("a", { href: target, onclick: (event) => choose(event, key), "aria-current": key === chosen ? "true" : null }, name));
   }
 
@@ -234,6 +234,11 @@ async function showKey(details, key, signal) {
     unsaved.discard();
     await reload();
   };
+  const openHistory = () => {
+    setParameter("history", "1");
+    return showHistory(history, key, kv, signal);
+  };
+  const restoreHistory = () => parameter("history") && doing(openHistory)();
   let reported = kv?.modified ?? 0;
   const tellChanges = async () => {
     const modified = (await api.range(key, "", { keys_only: true }, signal)).kvs[0]?.modified ?? 0;
@@ -246,11 +251,12 @@ async function showKey(details, key, signal) {
   keepCurrent(warning, KEY_EVERY_MS, signal, tellChanges);
   if (kv === null) {
     if (unsaved.get()) fill(body, editor(unsaved.get().kv, reload, reload));
-    fill(details, h("h2", {}, h("bdi", {}, show(key))), warning, changed, h("p", { className: "notice" }, "This key does not exist."), body, button("History", () => showHistory(history, key, null, signal)), history);
+    fill(details, h("h2", {}, h("bdi", {}, show(key))), warning, changed, h("p", { className: "notice" }, "This key does not exist."), body, button("History", openHistory), history);
+    restoreHistory();
     return;
   }
   const formats = formatsOf(kv.value);
-  const choice = h("select", { "aria-label": "Show as", onchange: () => draw() }, [...formats.keys()].map((name) => h("option", {}, name)));
+  const choice = boundToUrl("as", h("select", { "aria-label": "Show as", onchange: () => draw() }, [...formats.keys()].map((name) => h("option", {}, name))));
   let text = "";
   const draw = () => {
     choice.disabled = false;
@@ -282,7 +288,7 @@ async function showKey(details, key, signal) {
       choice,
       button("Edit", edit),
       button("Delete", () => removeOne(kv, reload), { className: "danger" }),
-      button("History", () => showHistory(history, key, kv, signal)),
+      button("History", openHistory),
       navigator.clipboard && button("Copy", async () => (await navigator.clipboard.writeText(text), say("Copied."))),
     ),
     body,
@@ -290,6 +296,7 @@ async function showKey(details, key, signal) {
   );
   draw();
   if (unsaved.get()) edit();
+  restoreHistory();
 }
 
 const fact = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));

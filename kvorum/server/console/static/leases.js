@@ -1,40 +1,34 @@
 // The Leases page: leases with their keys, locks and elections.
 
 import * as api from "/console/api.js";
-import { count, encode, fromBase64, lasting, show } from "/console/bytes.js";
+import { count, encode, lasting, show } from "/console/bytes.js";
 import { clientLink } from "/console/clients.js";
 import { abridged, ask, button, fill, h, inBatches, say } from "/console/dom.js";
 import { link } from "/console/keys.js";
-import { keepCurrent } from "/console/refresh.js";
+import { keepCurrent, oneAtATime } from "/console/refresh.js";
+import { hex, inParallel, PAGE, PERMISSION_DENIED, Survey } from "/console/survey.js";
 
-const PAGE = 100;
-const AT_ONCE = 8;
-const KEYS_A_CALL = 1000;
-const MOST_CALLS = 10;
 const EVERY_MS = 5000;
-const OF_LEASE = /\/([0-9a-f]{1,16})$/;
-const MIN_GENERATED_DIGITS = 8; // of a lease ID that a server has chosen
-const NOT_FOUND = 5;
-const PERMISSION_DENIED = 7;
 const OUT_OF_RANGE = 11; // also the code for a compacted revision
-
-const hex = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
 
 export async function open(main, signal, parameters) {
   const isTenant = !(await api.hasOwnKeyspace(signal)); // a prefix tenant cannot list the cluster's leases
   main.append(h("h1", {}, "Leases"));
   const chosen = parameters.get("id");
-  const all = new Set(chosen ? [chosen] : []);
-  if (!isTenant) for (const { ID } of (await api.call("lease/leases", {}, signal)).leases ?? []) all.add(ID);
-  const contests = h("div", {}, h("p", { className: "empty" }, "Loading …"));
+  const survey = new Survey(isTenant, chosen, signal);
+  const loading = h("p", { className: "empty" }, "Loading …");
+  main.append(loading);
+  await survey.refresh().finally(() => loading.remove());
+  const contests = h("div", {}, loading);
   const table = h("tbody", {});
   const total = h("output", { className: "total" });
   const foot = h("p", {});
   const extent = h("p", {});
   const warning = h("div", {});
   main.append(
-    h("p", { className: "empty" }, `Listed at ${new Date().toLocaleTimeString("en-GB")}. `, button("Refresh", () => window.dispatchEvent(new HashChangeEvent("hashchange")))),
-    h("section", {}, h("h2", {}, "Locks and elections"), warning, contests, extent),
+    warning,
+    h("p", {}, button("Refresh", () => window.dispatchEvent(new HashChangeEvent("hashchange")))),
+    h("section", {}, h("h2", {}, "Locks and elections"), contests, extent),
     h(
       "section",
       {},
@@ -44,127 +38,107 @@ export async function open(main, signal, parameters) {
       foot,
     ),
   );
-  const names = new Set(); // of locks and elections
   let mostNames = PAGE;
-  let at = 0;
-  let unreadable = 0; // leases with keys that the user may not read
-  let revoked = 0;
-  let unseen = "\0"; // the key at which the search resumes; null at the end
-  let seen = 0;
-  let searchError = "";
-  let drawn = null;
+  let drawnContests = null;
+  let refreshHolders = null;
+  let rows = new Map(); // by lease ID
+  const inTurn = oneAtATime();
 
-  /** Finds locks without a call for each lease: their keys end in their lease ID. */
-  async function search() {
-    for (let calls = 0; unseen !== null && calls < MOST_CALLS; calls++) {
-      const { kvs, more } = await api.range(unseen, "\0", { limit: KEYS_A_CALL, keys_only: true }, signal);
-      for (const { key, lease } of kvs) {
-        const [, digits] = OF_LEASE.exec(key) ?? [];
-        if (!digits) continue;
-        const id = BigInt.asIntN(64, BigInt(`0x${digits}`)).toString();
-        if (lease === id || all.has(id)) names.add(key.slice(0, key.lastIndexOf("/")));
-        if (isTenant && (lease === id || digits.length >= MIN_GENERATED_DIGITS)) all.add(id);
-      }
-      seen += kvs.length;
-      unseen = more ? `${kvs.at(-1).key}\0` : null;
-    }
-  }
-
-  const hasReadAllLeases = () => !isTenant && at >= all.size && !unreadable;
+  /** Changes the survey, and draws the result. */
+  const update = (change) =>
+    inTurn(async () => {
+      await change();
+      drawLeases();
+      await drawContests();
+    });
+  const moreLeases = button("", () => update(() => survey.readMoreLeases()));
+  const moreLocks = button("", () => update(() => (mostNames += PAGE)));
+  const moreKeys = button("Search more keys", () => update(() => survey.searchMoreKeys()));
 
   async function drawContests() {
-    const held = await readContests([...names].slice(0, mostNames), signal);
-    const isComplete = unseen === null || hasReadAllLeases();
-    const state = JSON.stringify([held.map(({ claimants, waiting }) => [claimants, waiting]), isComplete, at, seen, names.size, mostNames]);
-    if (state === drawn) return;
-    drawn = state;
-    const searched = [!isTenant && `${count(at - unreadable)} of ${count(all.size)} leases`, !searchError && `the first ${count(seen)} keys`].filter(Boolean).join(" and ");
-    const hiddenNames = names.size - mostNames;
+    const names = [...survey.names].sort().slice(0, mostNames);
+    const held = await readContests(names, signal);
+    for (const name of names) if (!held.some((one) => one.name === name)) survey.names.delete(name);
+    const hiddenNames = survey.names.size - held.length;
+    drawExtent(hiddenNames);
+    const isComplete = survey.hasFoundAllLocks && !hiddenNames;
+    const state = JSON.stringify([held.map(({ claimants, waiting }) => [claimants, waiting]), isComplete]);
+    if (state === drawnContests) return refreshHolders?.();
+    drawnContests = null;
+    refreshHolders = held.length ? await showContests(contests, held, signal) : null;
+    if (!held.length) fill(contests, h("p", { className: "empty" }, isComplete ? "No active locks or elections." : "None found so far."));
+    drawnContests = state;
+  }
+
+  function drawExtent(hiddenNames) {
+    const { ids, leases, searchedKeys, searchError } = survey;
+    const searched = [!isTenant && `${count(leases.length)} of ${count(ids.length)} leases`, !searchError && `the first ${count(searchedKeys)} keys`].filter(Boolean).join(" and ");
+    const focused = extent.contains(document.activeElement) && document.activeElement;
+    moreLocks.textContent = `Show more locks (${count(hiddenNames)} left)`;
     fill(
       extent,
-      hiddenNames > 0 && [button(`Show more locks (${count(hiddenNames)} left)`, () => ((mostNames += PAGE), drawContests())), " "],
-      !isComplete && [`There may be others: only ${searched} were searched. `, searchError || button("Search more keys", searchMore)],
+      hiddenNames > 0 && [moreLocks, " "],
+      !survey.hasFoundAllLocks && [`There may be others: only ${searched} were searched. `, searchError ? `The keys cannot be searched: ${searchError}` : moreKeys],
     );
-    if (held.length) await showContests(contests, held, signal);
-    else fill(contests, h("p", { className: "empty" }, isComplete && hiddenNames <= 0 ? "No active locks or elections." : "None found so far."));
+    if (focused) focused.focus({ preventScroll: true });
   }
 
-  async function searchMore() {
-    await search();
-    await (isTenant ? load() : drawContests());
+  /** Leaves the rows of unchanged leases in place, with their focus, selection and expanded keys. */
+  function drawLeases() {
+    const { ids, leases, unreadable } = survey;
+    const onRevoked = (id) => update(() => survey.forget(id));
+    const before = rows;
+    rows = new Map(leases.map(({ id }) => [id, before.get(id) ?? new LeaseRow(id, id === chosen, onRevoked)]));
+    for (const [id, row] of before) if (!rows.has(id)) row.element.remove();
+    leases.forEach((lease, at) => {
+      const row = rows.get(lease.id);
+      row.show(lease);
+      if (table.rows[at] !== row.element) table.insertBefore(row.element, table.rows[at] ?? null);
+    });
+    if (isTenant) fill(total, `Searched ${survey.hasSearchedAllKeys ? "all" : "the first"} ${count(survey.searchedKeys)} keys. Other leases are shown with their keys on the Keys page.`);
+    else fill(total, `${count(ids.length)} ${ids.length === 1 ? "lease" : "leases"}`, unreadable > 0 && `; ${count(unreadable)} are not shown, because you may not read their keys`);
+    moreLeases.textContent = `More (${count(ids.length)} in total)`;
+    if (!survey.hasMoreLeases) moreLeases.remove();
+    else if (!moreLeases.isConnected) foot.append(moreLeases);
   }
 
-  function drawTotal() {
-    const number = all.size - revoked;
-    if (isTenant) fill(total, `Searched ${unseen === null ? "all" : "the first"} ${count(seen)} keys. Other leases are shown with their keys on the Keys page.`);
-    else fill(total, `${count(number)} ${number === 1 ? "lease" : "leases"}`, unreadable > 0 && `; ${count(unreadable)} are not shown, because you may not read their keys`);
-  }
-
-  async function onRevoked() {
-    revoked++;
-    drawTotal();
-    await drawContests();
-  }
-
-  async function loadLeases() {
-    const ids = [...all].slice(at, at + PAGE);
-    const found = await inParallel(ids, (id) => api.call("lease/timetolive", { ID: id, keys: true }, signal));
-    at += ids.length;
-    for (const lease of found) {
-      if (lease === null) unreadable++;
-      if (!lease || Number(lease.TTL ?? 0) < 0) continue; // expired since it was listed
-      const keys = (lease.keys ?? []).map(fromBase64).sort();
-      for (const key of keys) {
-        const name = key.slice(0, key.lastIndexOf("/"));
-        if (key === `${name}/${hex(lease.ID)}`) names.add(name);
-      }
-      table.append(row(lease, keys, chosen, onRevoked));
-    }
-    drawTotal();
-    fill(foot, at < all.size && button(`More (${count(all.size)} in total)`, load));
-  }
-
-  async function load() {
-    await loadLeases();
-    await drawContests();
-  }
-
-  if (isTenant) await search();
-  await loadLeases();
-  if (!isTenant && !hasReadAllLeases()) {
-    try {
-      await search();
-    } catch (error) {
-      if (signal.aborted) return;
-      searchError = `The keys cannot be searched: ${error.message}`;
-    }
-  }
-  await drawContests();
-  keepCurrent(warning, EVERY_MS, signal, drawContests);
+  await update(() => {});
+  keepCurrent(warning, EVERY_MS, signal, () => update(() => survey.refresh()));
 }
 
-function row(lease, keys, chosen, onRevoked) {
-  const line = h(
-    "tr",
-    { className: lease.ID === chosen ? "chosen" : "" },
-    h("th", { scope: "row", className: "number" }, hex(lease.ID)),
-    h("td", { className: "number" }, `${lease.TTL ?? 0} s`),
-    h("td", { className: "number" }, `${lease.grantedTTL ?? 0} s`),
-    h("td", {}, inBatches(keys, (key) => h("div", {}, h("a", { href: link(key) }, h("bdi", {}, show(key)))), 5)),
-    h(
-      "td",
-      {},
-      button("Revoke", async () => {
-        const text = keys.length ? `Its ${count(keys.length)} ${keys.length === 1 ? "key is" : "keys are"} deleted with it. Locks held with this lease are released.` : "It has no keys.";
-        if (!(await ask(`Revoke lease ${hex(lease.ID)}?`, { text, yes: "Revoke", danger: true }))) return;
-        await api.call("lease/revoke", { ID: lease.ID });
-        line.remove();
-        say("Lease revoked.", "good");
-        await onRevoked();
-      }, { className: "danger" }),
-    ),
-  );
-  return line;
+class LeaseRow {
+  #keys = null;
+  #ttlCell = h("td", { className: "number" });
+  #grantedCell = h("td", { className: "number" });
+  #keysCell = h("td", {});
+
+  constructor(id, isChosen, onRevoked) {
+    const revoke = async () => {
+      const { keys = [] } = await api.call("lease/timetolive", { ID: id, keys: true }); // the row may be out of date
+      const text = keys.length ? `Its ${count(keys.length)} ${keys.length === 1 ? "key is" : "keys are"} deleted with it. Locks held with this lease are released.` : "It has no keys.";
+      if (!(await ask(`Revoke lease ${hex(id)}?`, { text, yes: "Revoke", danger: true }))) return;
+      await api.call("lease/revoke", { ID: id });
+      say("Lease revoked.", "good");
+      await onRevoked(id);
+    };
+    this.element = h(
+      "tr",
+      { className: isChosen ? "chosen" : "" },
+      h("th", { scope: "row", className: "number" }, hex(id)),
+      this.#ttlCell,
+      this.#grantedCell,
+      this.#keysCell,
+      h("td", {}, button("Revoke", revoke, { className: "danger" })),
+    );
+  }
+
+  show({ ttl, grantedTtl, keys }) {
+    fill(this.#ttlCell, `${ttl} s`);
+    fill(this.#grantedCell, `${grantedTtl} s`);
+    if (this.#keys?.length === keys.length && keys.every((key, at) => key === this.#keys[at])) return;
+    this.#keys = keys;
+    fill(this.#keysCell, inBatches(keys, (key) => h("div", {}, h("a", { href: link(key) }, h("bdi", {}, show(key)))), 5));
+  }
 }
 
 /** Each contender for a lock or election puts the key NAME/LEASE. The oldest key wins. */
@@ -177,6 +151,7 @@ async function readContests(names, signal) {
   return contests.filter((one) => one?.claimants.length);
 }
 
+/** Returns a function that updates what changes while the holders stay: their connections, and the time that has passed. */
 async function showContests(place, held, signal) {
   fill(
     place,
@@ -211,20 +186,32 @@ async function showContests(place, held, signal) {
       ),
     ),
   );
-  if (held.length && document.documentElement.dataset.served === "member") showHolders(place, held, signal);
+  const note = place.appendChild(h("div", {}));
+  const findClients = () => document.documentElement.dataset.served === "member" && showHolders(note, held, signal);
+  findClients();
+  const sampledAt = Date.now();
   const sampling = sampled(signal).catch(() => []); // without samples, the revision is shown
-  await inParallel(held, async ({ name, claimants: [holder], revision, duration }) => {
-    const since = await heldSince(name, holder, revision, signal);
-    duration.title = `since revision ${since.revision}`;
-    fill(duration, heldFor(since, await sampling));
-  });
+  const starts = await inParallel(held, ({ name, claimants: [holder], revision }) => heldSince(name, holder, revision, signal));
+  const samples = await sampling;
+  const showDurations = () =>
+    held.forEach(({ duration }, at) => {
+      if (!starts[at]) return;
+      duration.title = `since revision ${starts[at].revision}`;
+      fill(duration, heldFor(starts[at], samples, (Date.now() - sampledAt) / 1000));
+    });
+  showDurations();
+  return async () => {
+    showDurations();
+    await findClients();
+  };
 }
 
 /** Names the clients that hold the leases. Only members list clients, and only for root. */
-async function showHolders(place, held, signal) {
+async function showHolders(note, held, signal) {
   const query = new URLSearchParams([["keyspace", api.keyspace], ...held.map((one) => ["lease", one.claimants[0].lease])]);
   try {
     const { clients, unreachable } = await api.get(`clients?${query}`, signal);
+    fill(note);
     for (const { claimants: [{ lease }], client } of held) {
       const isLease = (id) => BigInt(`0x${id.replace("-", "")}`) * (id[0] === "-" ? -1n : 1n) === BigInt(lease);
       const holders = clients.filter((one) => one.matched_leases?.some(isLease));
@@ -232,7 +219,7 @@ async function showHolders(place, held, signal) {
       fill(client, holders.length ? holders.map(line) : unreachable.length ? `unknown: the clients of ${unreachable[0].server} are missing` : "no connection found");
     }
   } catch (error) {
-    if (!signal.aborted) place.append(h("p", { className: "empty" }, `The clients that hold them are not shown: ${error.code === PERMISSION_DENIED ? "that requires the root role." : error.message}`));
+    if (!signal.aborted) fill(note, h("p", { className: "empty" }, `The clients that hold them are not shown: ${error.code === PERMISSION_DENIED ? "that requires the root role." : error.message}`));
   }
 }
 
@@ -271,29 +258,10 @@ async function sampled(signal) {
   return members.flatMap((one) => one.samples.filter((sample) => sample.revision)).sort((one, other) => one.at - other.at);
 }
 
-function heldFor({ revision, isEarlier }, samples) {
+function heldFor({ revision, isEarlier }, samples, secondsSinceSamples) {
   const first = samples.findIndex((one) => one.revision >= revision);
   const isLonger = isEarlier || first === 0 || !samples.length;
-  const age = first < 0 ? 0 : samples.at(-1).at - samples[first].at;
-  if (age < 10) return isLonger ? `since revision ${revision}` : "a few seconds";
+  const age = (first < 0 ? 0 : samples.at(-1).at - samples[first].at) + secondsSinceSamples;
+  if (age < 10 || !samples.length) return isLonger ? `since revision ${revision}` : "a few seconds";
   return `${isLonger ? "more than " : ""}${lasting(age)}`;
-}
-
-/** A result is null if the user lacks permission, and undefined if the item no longer exists. */
-async function inParallel(items, work) {
-  const results = new Array(items.length);
-  let next = 0;
-  const worker = async () => {
-    while (next < items.length) {
-      const at = next++;
-      try {
-        results[at] = await work(items[at]);
-      } catch (error) {
-        if (error.code !== NOT_FOUND && error.code !== PERMISSION_DENIED) throw error;
-        results[at] = error.code === PERMISSION_DENIED ? null : undefined;
-      }
-    }
-  };
-  await Promise.all(Array.from({ length: AT_ONCE }, worker));
-  return results;
 }

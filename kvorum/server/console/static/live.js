@@ -5,10 +5,13 @@ import { after, count, decode, read as unescape, show, size } from "/console/byt
 import { abridged, button, fill, h } from "/console/dom.js";
 import { link } from "/console/keys.js";
 import { inactive } from "/console/keyspace.js";
+import { Slot, SLOTS } from "/console/slots.js";
+import { boundToUrl } from "/console/url.js";
 
 const KEPT = 5000;
 const SHOWN = 300;
 const SHOWN_CHARACTERS = 200;
+const PERMISSION_DENIED = 7;
 const RESOURCE_EXHAUSTED = 8;
 const RETRY_MS = 1000;
 const PROBE_EVERY_MS = 2000;
@@ -18,7 +21,7 @@ export async function open(main, signal, parameters) {
   const text = parameters.get("in") ?? "";
   const prefix = unescape(text);
   const input = h("input", { type: "search", id: "watched", value: text, placeholder: "all keys", spellcheck: false, autocapitalize: "off" });
-  const filter = h("input", { type: "search", id: "wanted", value: parameters.get("search") ?? "", placeholder: "in key or value", spellcheck: false, oninput: () => (history.replaceState(null, "", viewOf(text)), draw()) });
+  const filter = boundToUrl("search", h("input", { type: "search", id: "wanted", placeholder: "in key or value", spellcheck: false, oninput: draw }));
   const viewOf = (watched) => `#/live?${new URLSearchParams({ in: watched, ...(filter.value && { search: filter.value }) })}`;
   const connection = h("div", { role: "alert" });
   const state = h("output", { className: "total" });
@@ -85,45 +88,70 @@ export async function open(main, signal, parameters) {
   }
 
   draw();
-  const denied = new AbortController();
-  probe(prefix, AbortSignal.any([signal, denied.signal]), (problem) => report("probe", problem));
   let start = 0;
-  while (!signal.aborted) {
-    try {
-      const { revision } = await api.range(prefix || "\0", "", { count_only: true }, signal);
-      // A cluster that was restored from a backup is below the revision at which the watch would resume.
-      if (start > revision + 1) markGap(`The cluster went back from revision ${start - 1} to ${revision}, as after a restore. Events may have been missed or undone.`);
-      if (!start || start > revision + 1) start = revision + 1;
-      const next = await api.watch(prefix || "\0", prefix ? after(prefix) : "\0", start, signal);
-      report("watch", "");
-      for (let batch = await next(); batch; batch = await next()) {
-        while (pausing) await pausing;
-        if (signal.aborted) return;
-        if (!batch.length) continue;
-        start = batch.at(-1).modified + 1;
-        seen += batch.length;
-        const time = new Date().toLocaleTimeString("en-GB");
-        for (const event of batch) events.push({ ...event, time });
-        if (events.length > KEPT) events = events.filter((event, at) => event.isGap || at >= events.length - KEPT);
-        draw();
-      }
-      report("watch", "The server has ended the watch.");
-    } catch (error) {
-      if (signal.aborted) return;
-      if (error.compacted) {
-        markGap(`Events were missed: revisions ${start} to ${error.compacted - 1} were compacted before they were delivered.`);
-        start = error.compacted;
-      } else if (error.code === 7) {
-        denied.abort();
-        fill(connection);
-        fill(state);
-        fill(list);
-        throw error;
-      } else report("watch", inactive(error)?.textContent ?? error.message);
+
+  /** Watches from `start`, until the server ends the watch or `held` aborts. */
+  async function watch(held) {
+    const { revision } = await api.range(prefix || "\0", "", { count_only: true }, signal);
+    // A cluster that was restored from a backup is below the revision at which the watch would resume.
+    if (start > revision + 1) markGap(`The cluster went back from revision ${start - 1} to ${revision}, as after a restore. Events may have been missed or undone.`);
+    if (!start || start > revision + 1) start = revision + 1;
+    const next = await api.watch(prefix || "\0", prefix ? after(prefix) : "\0", start, held);
+    report("watch", "");
+    for (let batch = await next(); batch; batch = await next()) {
+      while (pausing && !held.aborted) await Promise.race([pausing, aborted(held)]);
+      if (held.aborted) return;
+      if (!batch.length) continue;
+      start = batch.at(-1).modified + 1;
+      seen += batch.length;
+      const time = new Date().toLocaleTimeString("en-GB");
+      for (const event of batch) events.push({ ...event, time });
+      if (events.length > KEPT) events = events.filter((event, at) => event.isGap || at >= events.length - KEPT);
+      draw();
     }
-    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    report("watch", "The server has ended the watch.");
+  }
+
+  /** Resumes the watch after each interruption. Throws if the user lacks permission. */
+  async function keepWatching(held) {
+    probe(prefix, held, (problem) => report("probe", problem));
+    while (!held.aborted) {
+      try {
+        await watch(held);
+      } catch (error) {
+        if (held.aborted) return;
+        if (error.code === PERMISSION_DENIED) throw error;
+        if (error.compacted) {
+          markGap(`Events may have been missed: revisions ${start} to ${error.compacted - 1} were compacted before they were read.`);
+          start = error.compacted;
+        } else report("watch", inactive(error)?.textContent ?? error.message);
+      }
+      await api.pause(RETRY_MS, held);
+    }
+  }
+
+  if (signal.aborted) return;
+  const denied = new AbortController();
+  const slot = new Slot(AbortSignal.any([signal, denied.signal]));
+  try {
+    while (!signal.aborted) {
+      await keepWatching(slot.signal);
+      if (signal.aborted || !slot.signal.aborted) continue;
+      Object.assign(problems, { watch: "", probe: "" });
+      fill(connection, h("p", { className: "notice" }, `Suspended, because only ${SLOTS} tabs can watch at a time. New events are delivered when you return to this one. `, button("Watch here", () => slot.claim())));
+      await slot.regained();
+      fill(connection);
+    }
+  } catch (error) {
+    denied.abort();
+    fill(connection);
+    fill(state);
+    fill(list);
+    throw error;
   }
 }
+
+const aborted = (signal) => new Promise((resolve) => signal.addEventListener("abort", resolve, { once: true }));
 
 /** Reads a key now and then, because a watch stays silent without a quorum, and while a proxy or kvorumctl reconnects. */
 async function probe(prefix, signal, report) {
@@ -136,7 +164,8 @@ async function probe(prefix, signal, report) {
       report("");
     } catch (error) {
       // The watch itself reports an inactive cluster, and a tenant over its rate limit is still connected.
-      if (signal.aborted || inactive(error) || error.code === RESOURCE_EXHAUSTED) report("");
+      if (signal.aborted) return;
+      if (inactive(error) || error.code === RESOURCE_EXHAUSTED) report("");
       else report(timeout.aborted ? "The cluster is not responding." : error.message);
     }
   }

@@ -21,3 +21,9 @@ export async function keepCurrent(warning, everyMs, signal, refresh) {
     }
   }
 }
+
+/** Returns a function that runs each piece of work after the previous one, so that a refresh and a click cannot mix. */
+export function oneAtATime() {
+  let turn = Promise.resolve();
+  return (work) => (turn = turn.then(work, work));
+}
