@@ -245,7 +245,8 @@ class Coordinator:
         if self.has_started:
             assert self._environment.runner is not None
             usage = self._usage(run)
-            self.step = measure_step(self._environment.runner, self.expected_users or usage.running_users, usage)
+            users = self.expected_users or usage.running_users
+            self.step = measure_step(self._environment.runner, users, usage, is_search=self._options.find_max)
 
     def _usage(self, run: Run) -> Usage:
         return combine([run.usage(), *(worker.usage for worker in self._workers.values())])
@@ -258,7 +259,8 @@ class Coordinator:
             run.reporter.fail("workers", "a worker was lost before it had completed its checks and its cleanup")
         options, stats = self._options, self._environment.stats
         rows = run.reporter.succeeded_rows.union(*(worker.succeeded_rows for worker in workers))
-        for name, text in list(unmet_requirements(stats, run.required, rows, options.max_p99)):
+        unmet = list(unmet_requirements(stats, run.required, rows, options.max_p99, is_search=options.find_max))
+        for name, text in unmet:
             run.reporter.fail(name, text)
         for text in shortfalls(usage, users, options.min_rate):
             run.reporter.fail("--min-rate", text)

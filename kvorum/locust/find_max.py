@@ -74,6 +74,17 @@ class FindMax:
         answer = self.answer
         return answer.held is not None and answer.cause is not None and self.violating_step is None
 
+    def warnings(self) -> list[str]:
+        lines = []
+        if (step := self.violating_step) is not None:
+            lines.append(f"Warning: a check failed with {step.users:,} users: {step.failures[Limit.CHECK]}")
+        if self.steps and not any(step.usage.requested_rate for step in self.steps):
+            if not self._options.max_p99:
+                lines.append("Warning: without --max-p99 or a requested rate, a step holds however slow its calls are.")
+            if self.answer.held is None and not any(step.usage.has_think_time for step in self.steps):
+                lines.append("Warning: each user called as fast as it could. Set --user-rate to a real user's rate.")
+        return lines
+
     def on_step_elapsed(self) -> None:
         """Ends the current step, and starts the next one or exits. After a signal, its handler exits instead."""
         try:

@@ -41,9 +41,10 @@ from kvorum.locust.find_max import FindMax, check_options
 from kvorum.locust.forks import Forks
 from kvorum.locust.report import Reporter, keep_violations_on_reset, log, results, with_verdict
 from kvorum.locust.run import POLL_S, Run, options_of
-from kvorum.locust.search import SATURATED, Limit
+from kvorum.locust.search import SATURATED
 from kvorum.locust.steps import answer_figures, rate_figures, step_figures
 from kvorum.locust.usage import Usage
+from kvorum.locust.wait_times import is_from_locust
 from kvorum.locust.worker import Worker
 
 EXIT_INTERRUPTED: Final = 130
@@ -300,8 +301,11 @@ class _Process:
                 f"Warning: the load generator was the bottleneck: a process lacked CPU for {saturation:.0%} "
                 "of the run, and the latencies include its delays. Use more --processes or machines, or less load."
             )
-        if self._find_max is not None and (step := self._find_max.violating_step) is not None:
-            lines.append(f"Warning: a check failed with {step.users:,} users: {step.failures[Limit.CHECK]}")
+        ignoring = [each.__name__ for each in self._environment.user_classes if is_from_locust(each.wait_time)]
+        if self._options.user_rate and ignoring:
+            lines.append(f"Warning: --user-rate has no effect on users with their own wait_time: {', '.join(ignoring)}")
+        if self._find_max is not None:
+            lines += self._find_max.warnings()
         return lines
 
     # Signals. A KeyboardInterrupt would kill whichever greenlet runs, such as the event loop that cleanup needs.

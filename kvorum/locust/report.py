@@ -20,6 +20,7 @@ from kvorum.locust.usage import Usage
 
 CALL: Final = "grpc"
 EVENT: Final = "event"
+LOCK: Final = "lock"
 CONNECTION: Final = "connect"
 RETRY: Final = "retry"
 STREAM: Final = "stream"
@@ -49,7 +50,8 @@ class Reporter:
         self._fail_on_retry = fail_on_retry
         self.is_muted = False
         self.measure_from = -math.inf
-        """Successes that began before this value of `time.perf_counter` belong to the warm-up, and are left out."""
+        """Successes that began before this value of `time.perf_counter` belong to the warm-up, and are left out.
+        The wait for a lock counts by its end, since a long queue would otherwise leave no measurement."""
         self.succeeded_rows: set[str] = set()
         """The names of the calls, events and scenario's operations that have succeeded, also in the warm-up."""
         self._retry_rows: set[str] = set()
@@ -63,7 +65,8 @@ class Reporter:
         if error is None:
             if kind not in (CONNECTION, RETRY):
                 self.succeeded_rows.add(name)
-            if time.perf_counter() - (seconds or 0.0) < self.measure_from:
+            age_s = 0.0 if kind == LOCK or seconds is None else seconds
+            if time.perf_counter() - age_s < self.measure_from:
                 return
         self._fire(
             request_type=kind,
@@ -115,8 +118,21 @@ def keep_violations_on_reset(environment: Environment, keeps_errors: Callable[[]
     environment.events.reset_stats.add_listener(keep_exceptions)
 
 
+def latency_kinds(*, is_search: bool) -> tuple[str, ...]:
+    """Returns the types of the rows that --max-p99 limits.
+
+    A search includes the wait for a lock: more contenders only lengthen the queue, and slow down no call.
+    """
+    return (CALL, EVENT, LOCK) if is_search else (CALL, EVENT)
+
+
 def unmet_requirements(
-    stats: RequestStats, required: Sequence[str], succeeded_rows: Iterable[str], max_p99_ms: float
+    stats: RequestStats,
+    required: Sequence[str],
+    succeeded_rows: Iterable[str],
+    max_p99_ms: float,
+    *,
+    is_search: bool = False,
 ) -> Iterator[tuple[str, str]]:
     """Yields the name and text of each failure that only the whole run shows.
 
@@ -131,7 +147,7 @@ def unmet_requirements(
         yield "coverage", f"no {prefix or 'call'} succeeded, so the run checked nothing: raise --users or its duration"
     for (name, kind), entry in sorted(succeeded.items()):
         p99_ms = entry.get_response_time_percentile(0.99)
-        if max_p99_ms and kind in (CALL, EVENT) and p99_ms > max_p99_ms:
+        if max_p99_ms and kind in latency_kinds(is_search=is_search) and p99_ms > max_p99_ms:
             yield "--max-p99", f"the p99 of {name} is {p99_ms} ms, above {max_p99_ms:g} ms"
 
 

@@ -52,6 +52,7 @@ class Step(NamedTuple):
 
         A slow step counts against the cluster only if the generator had CPU to spare. A step that held despite a busy
         generator is valid, since its users achieved their rate, and its latencies include the generator's delays.
+        For users that request no rate, see `unmeasured_shortfall`.
         """
         if not self.failures:
             return None
@@ -61,11 +62,24 @@ class Step(NamedTuple):
         if Limit.LATENCY in self.failures or self.p99_ms >= _TIMEOUT_P99_MS:
             stall_ms = self.usage.stall_s * 1000
             if self.usage.saturation >= SATURATED:
-                return Cause(Limit.GENERATOR, f"a process lacked CPU for {self.usage.saturation:.0%} of the step")
+                return Cause(Limit.GENERATOR, _saturation_text(self.usage))
             if stall_ms >= self.p99_ms / 2 > 0:
                 return Cause(Limit.GENERATOR, f"a process was busy for {stall_ms:.0f} ms at a time")
         limit = Limit.ERROR if Limit.ERROR in self.failures else Limit.LATENCY
         return Cause(limit, self.failures[limit])
+
+
+def unmeasured_shortfall(usage: Usage) -> str | None:
+    """Returns why a step without failures does not count as held, or None if it does.
+
+    A saturated generator wakes its users late. With a think time, that lowers the load, but shows in no rate or
+    latency.
+    """
+    return _saturation_text(usage) if usage.has_think_time and usage.saturation >= SATURATED else None
+
+
+def _saturation_text(usage: Usage) -> str:
+    return f"a process lacked CPU for {usage.saturation:.0%} of the step"
 
 
 class Answer(NamedTuple):

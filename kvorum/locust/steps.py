@@ -8,8 +8,8 @@ from typing import Any, Final
 from locust.runners import Runner
 
 from kvorum.locust.checks import ViolationKind
-from kvorum.locust.report import CALL, CHECK, EVENT, RETRY
-from kvorum.locust.search import Answer, Limit, Step
+from kvorum.locust.report import CALL, CHECK, EVENT, RETRY, latency_kinds
+from kvorum.locust.search import Answer, Limit, Step, unmeasured_shortfall
 from kvorum.locust.usage import Usage, format_rate
 
 _CHECK_ROWS: Final = {
@@ -26,8 +26,8 @@ _EXHAUSTION: Final = tuple(os.strerror(code).lower() for code in (errno.EMFILE, 
 COLUMNS: Final = ("users", "calls/s", "events/s", "p50 ms", "p99 ms", "of rate", "result")
 
 
-def measure_step(runner: Runner, users: int, usage: Usage) -> Step:
-    rows = [entry for entry in runner.stats.entries.values() if entry.method in (CALL, EVENT)]
+def measure_step(runner: Runner, users: int, usage: Usage, *, is_search: bool) -> Step:
+    rows = [entry for entry in runner.stats.entries.values() if entry.method in latency_kinds(is_search=is_search)]
     slowest = max(rows, key=lambda entry: entry.get_response_time_percentile(0.99), default=None)
 
     def rate(kind: str) -> float:
@@ -37,6 +37,8 @@ def measure_step(runner: Runner, users: int, usage: Usage) -> Step:
     failures: dict[Limit, str] = {}
     for limit, text in _failures(runner):
         failures.setdefault(limit, text)
+    if is_search and not failures and (shortfall := unmeasured_shortfall(usage)):
+        failures[Limit.GENERATOR] = shortfall
     return Step(
         users=users,
         usage=usage,

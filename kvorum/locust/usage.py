@@ -23,6 +23,8 @@ class Usage(NamedTuple):
     """The fraction of the time in which the busiest process lacked CPU."""
     stall_s: float = 0.0
     """The p99 of the time for which the busiest process worked without a break."""
+    has_think_time: bool = False
+    """Whether some users wait between their tasks without requesting a rate, so that no shortfall of theirs shows."""
 
     def falls_short(self, min_fraction: float) -> bool:
         """Returns whether the users achieved less than this fraction of the requested rate."""
@@ -51,6 +53,7 @@ def combine(usages: Iterable[Usage]) -> Usage:
         tolerated_rate=sum(part.tolerated_rate for part in parts),
         saturation=max(part.saturation for part in parts),
         stall_s=max(part.stall_s for part in parts),
+        has_think_time=any(part.has_think_time for part in parts),
     )
 
 
@@ -79,6 +82,7 @@ class _Tasks:
     completed: int = 0
     tolerated: float = 0.0
     is_paced: bool = False
+    has_waited: bool = False
 
     def advance(self, now: float) -> None:
         self.requested += self.rate * (now - self.updated_at)
@@ -88,8 +92,8 @@ class _Tasks:
 class TaskMeter:
     """Counts one process's users, and their requested and completed tasks.
 
-    A user class counts toward the rates once one of its users has waited for its pace. That leaves out classes with a
-    `wait_time` of their own, and those whose only task lasts for the whole run.
+    A user class counts toward the rates once one of its users has waited for its pace. That leaves out classes whose
+    `wait_time` requests no rate, and those whose only task lasts for the whole run.
     """
 
     def __init__(self, now: float) -> None:
@@ -116,6 +120,9 @@ class TaskMeter:
         tasks.completed += 1
         tasks.is_paced = True
 
+    def on_wait(self, user_class: type) -> None:
+        self._classes[user_class].has_waited = True
+
     def reset(self, now: float) -> None:
         """Discards the tasks so far."""
         self._since = now
@@ -135,4 +142,5 @@ class TaskMeter:
             requested_rate=sum(tasks.requested / seconds for tasks in paced),
             achieved_rate=sum(tasks.completed / seconds for tasks in paced),
             tolerated_rate=sum(tasks.tolerated / seconds for tasks in paced),
+            has_think_time=any(tasks.has_waited and not tasks.is_paced for tasks in self._classes.values()),
         )

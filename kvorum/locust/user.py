@@ -21,6 +21,7 @@ from kvorum.locust.hooks import current_run
 from kvorum.locust.run import Run
 from kvorum.locust.timing import Saturation
 from kvorum.locust.usage import Pace
+from kvorum.locust.wait_times import paced_rate
 
 
 class User(locust.User):
@@ -44,7 +45,8 @@ class User(locust.User):
         while run is None:  # until locust stops, which kills the greenlet that spawns users
             Event().wait()
         self._run = run
-        self._rate = rate = self._requested_rate()
+        self._own_rate = paced_rate(type(self).wait_time, environment)
+        self._rate = rate = self._requested_rate() if self._own_rate is None else self._own_rate
         self._pace = Pace(rate, time.perf_counter(), random.random()) if rate > 0 else None
         self.client = self._connect(run)
 
@@ -68,7 +70,12 @@ class User(locust.User):
 
         def after_task() -> float:
             run.starting_users.discard(self.client.core)
-            return wait_time()
+            wait_s = wait_time()
+            if self._own_rate:
+                run.tasks.on_paced_task(type(self))
+            elif wait_s:
+                run.tasks.on_wait(type(self))
+            return wait_s
 
         vars(self)["wait_time"] = after_task  # locust has no event for the end of a task
         run.starting_users.add(self.client.core, self._max_first_task_s / Saturation.INTERVAL_S)

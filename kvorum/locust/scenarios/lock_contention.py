@@ -20,6 +20,7 @@ from locust.env import Environment
 from kvorum.locust.catalog import LOCK_CONTENTION
 from kvorum.locust.checks import LeaseCheck, LockCheck, ViolationKind, WatchCheck
 from kvorum.locust.hooks import define
+from kvorum.locust.report import LOCK
 from kvorum.locust.scenario import Scenario, ScenarioUser, range_end
 from kvorum.locust.settings import Target
 from kvorum.locust.streams import KeepAliveStream, WatchStream
@@ -64,14 +65,14 @@ class Contender(ScenarioUser):
         create_revision = self._enqueue(key)
         self._await_predecessors(lock, create_revision)
         load.report("Lock acquire", load.holders.on_acquired(lock, key, create_revision))
-        load.reporter.record("lock", "Lock acquire", time.perf_counter() - started_at)
+        load.reporter.record(LOCK, "Lock acquire", time.perf_counter() - started_at)
         try:
             self._hold(lock + b"-guarded", key, create_revision)
         finally:
             load.holders.on_released(lock, key)
         started_at = time.perf_counter()
         self._release(key)
-        load.reporter.record("lock", "Lock release", time.perf_counter() - started_at)
+        load.reporter.record(LOCK, "Lock release", time.perf_counter() - started_at)
 
     def _open_session(self) -> None:
         granted = self.calls.grant(_TTL_S)

@@ -119,6 +119,42 @@ def test_saturated_generator_gives_a_lower_bound(endpoints, tmp_path):
 
 
 @pytest.mark.full
+@pytest.mark.timed
+def test_saturated_generator_does_not_hold_users_with_a_think_time(endpoints, tmp_path):
+    (tmp_path / "busy.py").write_text(f"{BUSY}\nfrom locust import between\nBusy.wait_time = between(0.05, 0.15)")
+    with command(tmp_path, "busy.py", endpoints, *FIND_MAX, "--users=1", "--max-users=2", "--max-p99=10s") as test:
+        test.expect_status(0)
+    assert "holds at least 1 user, limited by the load generator at 2" in test.figures["verdict"]
+
+
+@pytest.mark.full
+def test_search_of_lock_contention_is_limited_by_the_wait_for_the_lock(endpoints, tmp_path):
+    """Each of the 8 contenders waits for longer than the step lasts."""
+    options = (*FIND_MAX, "--users=8", "--max-users=8", "--locks=1", "--hold=0.3", "--max-p99=250ms")
+    with command(tmp_path, "lock_contention", endpoints, *options) as test:
+        test.process.wait(TIMEOUT_S)
+    first = test.figures["steps"][0]
+    assert first["limit"] and first["slowest"] == "Lock acquire" and first["p99"] > 250, test.output
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("options", "status", "warnings"),
+    [
+        ("", 0, ["however slow"]),
+        ("--max-p99=1m", 0, []),
+        ("--user-rate=5", 0, []),
+        ("--max-p99=1ns", 1, ["Set --user-rate"]),
+    ],
+)
+def test_search_warns_of_a_missing_limit_or_rate(options, status, warnings, endpoints, tmp_path):
+    options = (*FIND_MAX, "--max-users=1", "--keys=1", "--read-ratio=0", "--min-rate=0", *options.split())
+    with command(tmp_path, "mixed_kv", endpoints, *options) as test:
+        test.expect_status(status)
+    assert re.findall("however slow|Set --user-rate", str(test.figures["warnings"])) == warnings
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("receiver", ["master", "worker"])
 def test_signal_ends_the_search_with_cleanup_and_the_steps_so_far(receiver, endpoints, tmp_path):
     with contextlib.ExitStack() as stack:

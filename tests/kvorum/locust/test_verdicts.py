@@ -58,6 +58,42 @@ def test_large_shortfall_of_the_rate_fails_the_run(scenario, options, requested,
     assert figures["warnings"] == re.findall(r"^Warning: .*", test.output, re.MULTILINE)
 
 
+OWN_WAIT_TIME = """
+from locust import between, constant, constant_pacing, constant_throughput, task
+from kvorum.locust import User
+
+class Reader(User):
+    wait_time = {}
+
+    @task
+    def read(self):
+        self.client.get("key")
+"""
+
+
+@pytest.mark.parametrize(
+    ("wait_time", "options", "requested", "status"),
+    [
+        ("constant_throughput(100)", (), 200, 1),
+        ("constant_pacing(0.01)", ("--processes=2", "--user-rate=1"), 200, 1),
+        ("constant_pacing(2)", (), 1, 0),
+        ("constant_pacing(0)", (), None, 0),
+        ("between(0.001, 0.002)", ("--user-rate=1000",), None, 0),
+        ("constant(0)", (), None, 0),
+    ],
+)
+def test_own_wait_time_is_judged_by_the_rate_it_requests(wait_time, options, requested, status, endpoints, tmp_path):
+    (tmp_path / "own.py").write_text(OWN_WAIT_TIME.format(wait_time) + SLOW_CALLS.format(delay=0.05))
+    with command(
+        tmp_path, "own.py", endpoints, "--users=2", "--duration=2s", "--figures=results.json", *options
+    ) as test:
+        test.expect_status(status)
+    rates = test.figures["rates"]
+    assert (rates and rates["requested"]) == (requested and pytest.approx(requested, rel=0.3))
+    assert ("--min-rate" in test.errors) == bool(status)
+    assert ("--user-rate has no effect on users with their own wait_time: Reader" in test.output) == bool(options)
+
+
 def test_run_that_starts_few_of_its_users_fails(endpoints, tmp_path):
     options = ("--users=1000", "--spawn-rate=2", "--duration=1s", "--user-rate=5", "--keys=1")
     with command(tmp_path, "mixed_kv", endpoints, *options) as test:
