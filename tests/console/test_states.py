@@ -7,6 +7,7 @@ import pytest
 from kvorum.pb import rpc_pb2 as rpc
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind, wait_until
+from loadtest.harness.replicas import running_replica
 from tests.calls import Api
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.console.command import running_console
@@ -288,3 +289,17 @@ def test_reload_restores_a_filter_and_the_order(page, view, field, order):
     page.get_by_label("Order").select_option(order)
     page.reload()
     assert [page.get_by_label(name, exact=True).input_value() for name in (field, "Order")] == ["a?b&c", order]
+
+
+def test_command_at_a_standby_says_why_it_shows_no_data(page):
+    with (
+        running_cluster(Kind.KVORUM, 1) as cluster,
+        running_replica(cluster) as replica,
+        running_console(replica.members[0], "--command-timeout=2s") as console,
+    ):
+        page.goto(console.url)
+        see(page, "This cluster is a replica.")
+        for name in ("Keys", "Live", "Leases", "Users"):
+            page.get_by_role("link", name=name, exact=True).click()
+            page.get_by_role("heading", name=name, exact=True).wait_for()
+            see(page, "This page works only on the active cluster.")

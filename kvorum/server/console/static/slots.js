@@ -1,7 +1,7 @@
 // Limits the tabs that hold a watch open. A browser has six connections to a server for all its tabs, and calls need some.
 //
 // The tabs that were used last get the slots. They tell each other on a BroadcastChannel, because the Web Locks API is
-// missing on a member's http:// address. A crashed tab's claim stays, but only until the other tabs are used again.
+// missing at a member without TLS. A crashed tab's claim stays, but only until the other tabs are used again.
 
 export const SLOTS = 4;
 
