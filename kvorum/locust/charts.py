@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from kvorum.locust.search import Step
+from kvorum.locust.search import Step, latest
 from kvorum.locust.steps import COLUMNS, cells
 
 _WIDTH: Final = 560
@@ -29,7 +29,7 @@ def steps_html(steps: Sequence[Step], max_p99_ms: float) -> str:
     if any(step.events_per_s for step in steps):
         throughput["events"] = lambda step: step.events_per_s
     latency: Series = {"p50": lambda step: step.p50_ms, "p99": lambda step: step.p99_ms}
-    by_users = sorted(steps, key=lambda step: step.users)
+    by_users = latest(steps)
     rows = [_row("th", COLUMNS), *(_row("td", cells(step)) for step in steps)]
     return (
         _chart("Throughput per second", by_users, throughput, 0)

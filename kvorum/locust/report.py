@@ -145,8 +145,8 @@ def unmet_requirements(
     missing = [prefix for prefix in required if not any(name.startswith(prefix) for name in names)]
     for prefix in missing or ([] if measured else [""]):
         yield "coverage", f"no {prefix or 'call'} succeeded, so the run checked nothing: raise --users or its duration"
-    for (name, kind), entry in sorted(succeeded.items()):
-        p99_ms = entry.get_response_time_percentile(0.99)
+    latencies = [(entry.get_response_time_percentile(0.99), *key) for key, entry in succeeded.items()]
+    for p99_ms, name, kind in sorted(latencies, reverse=True):  # a step is described by its first failure
         if max_p99_ms and kind in latency_kinds(is_search=is_search) and p99_ms > max_p99_ms:
             yield "--max-p99", f"the p99 of {name} is {p99_ms} ms, above {max_p99_ms:g} ms"
 

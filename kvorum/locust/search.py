@@ -1,7 +1,8 @@
 """Searches for the highest number of users that a cluster holds (--find-max). It does no I/O.
 
 A *step* is one run with a fixed number of users, which *holds* if nothing fails. The search doubles the users until a
-step fails, and then bisects between the highest step that held and the lowest that failed.
+step fails, and then bisects between the highest step that held and the lowest that failed. If that one is an
+outlier, it is repeated once, and its second result counts.
 """
 
 from collections.abc import Mapping, Sequence
@@ -14,6 +15,8 @@ PRECISION: Final = 0.05
 """The search ends when the lowest failed step is this close to the answer. Repeated runs differ by about as much."""
 SATURATED: Final = 0.1
 """The fraction of a run from which a process that lacks CPU dominates the upper percentiles."""
+_OUTLIER_FACTOR: Final = 2
+"""A p99 that rises by this factor at the boundary may come from a single stall, and not from the few further users."""
 _TIMEOUT_P99_MS: Final = 1000
 """From this latency on, errors may be timeouts."""
 
@@ -125,7 +128,11 @@ class Search(NamedTuple):
         if failed is None:
             return min(2 * held.users, self.maximum) if held.users < self.maximum else None
         is_narrow = failed.users - held.users <= max(1, PRECISION * held.users)
-        return None if is_narrow else (held.users + failed.users) // 2
+        if not is_narrow:
+            return (held.users + failed.users) // 2
+        is_outlier = set(failed.failures) == {Limit.LATENCY} and failed.p99_ms > _OUTLIER_FACTOR * held.p99_ms
+        was_repeated = sum(step.users == failed.users for step in steps) > 1
+        return failed.users if is_outlier and not was_repeated else None
 
     def answer(self, steps: Sequence[Step]) -> Answer:
         held, failed = _boundary(steps)
@@ -139,8 +146,15 @@ class Search(NamedTuple):
         return Answer(held, failed, failed.cause)
 
 
+def latest(steps: Sequence[Step]) -> list[Step]:
+    """Returns the steps that no repetition has replaced, in the order of their users."""
+    by_users = {step.users: step for step in steps}
+    return [by_users[users] for users in sorted(by_users)]
+
+
 def _boundary(steps: Sequence[Step]) -> tuple[Step | None, Step | None]:
     """Returns the highest step that held, and the lowest that failed."""
+    steps = latest(steps)
     held = max((step for step in steps if not step.failures), key=lambda step: step.users, default=None)
     failed = min((step for step in steps if step.failures), key=lambda step: step.users, default=None)
     return held, failed

@@ -128,13 +128,15 @@ def test_saturated_generator_does_not_hold_users_with_a_think_time(endpoints, tm
 
 
 @pytest.mark.full
+@pytest.mark.timed
 def test_search_of_lock_contention_is_limited_by_the_wait_for_the_lock(endpoints, tmp_path):
     """Each of the 8 contenders waits for longer than the step lasts."""
     options = (*FIND_MAX, "--users=8", "--max-users=8", "--locks=1", "--hold=0.3", "--max-p99=250ms")
     with command(tmp_path, "lock_contention", endpoints, *options) as test:
         test.process.wait(TIMEOUT_S)
     first = test.figures["steps"][0]
-    assert first["limit"] and first["slowest"] == "Lock acquire" and first["p99"] > 250, test.output
+    assert first["limit"] == "latency" and first["slowest"] == "Lock acquire" and first["p99"] > 250, test.output
+    assert f"the p99 of Lock acquire is {first['p99']} ms" in first["detail"]
 
 
 @pytest.mark.full

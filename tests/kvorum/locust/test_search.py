@@ -1,5 +1,7 @@
 """The search of --find-max, on models with a known capacity."""
 
+import itertools
+
 import pytest
 
 from kvorum.locust.search import PRECISION, Limit, Search, Step
@@ -12,14 +14,15 @@ def step(users, failures=(), p99_ms=10, is_final=False, **usage):
     return Step(users, Usage(10, **usage), users, 0, "Put", 1, p99_ms, dict.fromkeys(failures, "why"), is_final)
 
 
-def search(model, bounds=SEARCH):
+def search(model, bounds=SEARCH, max_steps=15):
     steps = []
     while (users := bounds.next_users(steps)) is not None:
         assert bounds.minimum <= users <= bounds.maximum
-        assert users not in [each.users for each in steps]
+        earlier = [set(each.failures) for each in steps if each.users == users]
+        assert earlier in ([], [{Limit.LATENCY}])
         assert bounds.answer(steps).cause is None and bounds.answer(steps).is_lower_bound
         steps.append(model(users))
-    assert len(steps) <= 15
+    assert len(steps) <= max_steps
     return bounds.answer(steps)
 
 
@@ -40,6 +43,22 @@ def test_queue_holds_the_users_that_its_latency_formula_predicts(calls_per_s):
         return step(users, [Limit.LATENCY] * (p99_ms > 100), p99_ms)
 
     assert search(queue).held.users == pytest.approx((calls_per_s - 46.05) / 10, rel=PRECISION)
+
+
+@pytest.mark.parametrize("stalled_step", range(12))
+def test_single_stall_does_not_change_the_answer(stalled_step):
+    numbers = itertools.count()
+
+    def model(users):
+        is_slow = next(numbers) == stalled_step or users > 1000
+        return step(users, [Limit.LATENCY] * is_slow, 150 if is_slow else 25)
+
+    assert 1000 / (1 + PRECISION) <= search(model, max_steps=20).held.users <= 1000
+
+
+def test_gradual_rise_of_the_latency_repeats_no_step():
+    steps = [step(100, p99_ms=95), step(105, [Limit.LATENCY], 110)]
+    assert SEARCH.next_users(steps) is None
 
 
 @pytest.mark.parametrize(
