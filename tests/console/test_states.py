@@ -301,5 +301,5 @@ def test_command_at_a_standby_says_why_it_shows_no_data(page):
         see(page, "This cluster is a replica.")
         for name in ("Keys", "Live", "Leases", "Users"):
             page.get_by_role("link", name=name, exact=True).click()
-            page.get_by_role("heading", name=name, exact=True).wait_for()
+            page.get_by_role("heading", level=1, name=name).wait_for()
             see(page, "This page works only on the active cluster.")
