@@ -27,7 +27,7 @@ _ESCAPES: Final = _Escapes()
 def quoted(text: str | bytes) -> str:
     """A Go string literal, with unprintable characters escaped and non-UTF-8 bytes written as `\\xff`.
 
-    Text such as JSON or YAML needs only the replacements, which are ten times as fast as the table.
+    Text such as JSON or YAML needs only the replacements, which are much faster than the table.
     """
     if isinstance(text, bytes):
         text = text.decode("utf-8", "surrogateescape")

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 BATCH_BYTES: Final = 128 << 10
-"""A batch ends with the row or page that reaches this size. Larger ones no longer fit in a processor's cache."""
+"""A batch ends with the row or page that reaches this size."""
 
 
 class Batch(NamedTuple):

@@ -45,7 +45,7 @@ def parse_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:
 def parse_rows(rows: list[bytes], kvs: list[bytes]) -> tuple[list[bytes], Sequence[KeyValue]]:
     """The user keys and KeyValues of rows of the bucket "key". Raises CorruptFile as `parse_row` does.
 
-    It accepts ordinary rows in bulk, in a third of the time. `parse_row` decides about a batch with any other row.
+    It accepts ordinary rows in bulk, in half of the time. `parse_row` decides about a batch with any other row.
     """
     if all(map(_VALID_ROW.fullmatch, rows)) and all(map(bytes.startswith, kvs, repeat(b"\n"))):
         with suppress(DecodeError):

@@ -17,16 +17,12 @@ from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, HISTORY, MARK_BYTE
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 RUN_BYTES: Final = 8 << 20
-"""The memory of the rows that are sorted together. RocksDB inserts sorted rows several times faster."""
+"""The memory of the rows that are sorted together. RocksDB inserts sorted rows about twice as fast."""
 
 _OBJECT_BYTES: Final = 250
 """The memory of one version's objects beside their data."""
 
 _WRITE_ROWS: Final = 2000
-
-MAX_TRACKED_KEYS: Final = 400_000
-"""The sizes of this many live keys take about 60 MiB. For more, the import reads the current table again, which makes
-it a fifth slower."""
 
 
 class HistoryImport:
@@ -44,7 +40,6 @@ class HistoryImport:
         """As in `Position`."""
         self.attached: dict[bytes, int] = {}
         """The lease of each live key that has one."""
-        self._live_sizes: dict[bytes, int] | None = {}  # by current row; None once there are too many
         self._start_run()
 
     def _start_run(self) -> None:
@@ -61,7 +56,8 @@ class HistoryImport:
             if self._run_bytes >= RUN_BYTES:
                 self._write_run()
         self._write_run()
-        self.row_bytes += self._live_bytes()
+        current = self._database.scan_committed(CURRENT, CURRENT_END)
+        self.row_bytes += sum(len(row) + kv_size(stored) for row, stored in current)
 
     def add_skipped_revision(self, revision_mark: bytes) -> None:
         """Writes the empty rows of a bumped revision."""
@@ -133,28 +129,8 @@ class HistoryImport:
         for part in parts:
             current = {CURRENT + keys[index]: current_values[index] for index in part}
             self._database.write_unbatched(current.items())
-            self._track_sizes(current)
         for part in parts:
             version_rows = map(self._version_rows.__getitem__, part)
             version_values = map(self._version_values.__getitem__, part)
             self._database.write_unbatched(zip(version_rows, version_values, strict=True))
         self._start_run()
-
-    def _track_sizes(self, current: dict[bytes, bytes | None]) -> None:
-        sizes = self._live_sizes
-        if sizes is None:
-            return
-        for row, stored in current.items():
-            if stored is None:
-                sizes.pop(row, None)
-            else:
-                sizes[row] = kv_size(stored)
-        if len(sizes) > MAX_TRACKED_KEYS:
-            self._live_sizes = None
-
-    def _live_bytes(self) -> int:
-        """The size of the current rows, each with its full KeyValue."""
-        if self._live_sizes is not None:
-            return sum(map(len, self._live_sizes)) + sum(self._live_sizes.values())
-        current = self._database.scan_committed(CURRENT, CURRENT_END)
-        return sum(len(row) + kv_size(stored) for row, stored in current)

@@ -67,14 +67,13 @@ def expected_import(history, leases):
 
 
 @pytest.mark.parametrize("leases", [{LIVE_LEASE}, None], ids=["known leases", "any lease"])
-@pytest.mark.parametrize("tracked_keys", [5, 1000])
+@pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize(("batch_bytes", "run_bytes"), [(1, 1), (3000, 20_000), (1 << 20, 1 << 20)])
-def test_import_equals_one_version_at_a_time(tmp_path, monkeypatch, batch_bytes, run_bytes, tracked_keys, leases):
+def test_import_equals_one_version_at_a_time(tmp_path, monkeypatch, batch_bytes, run_bytes, seed, leases):
     monkeypatch.setattr(batches, "BATCH_BYTES", batch_bytes)
     monkeypatch.setattr(history_import, "RUN_BYTES", run_bytes)
-    monkeypatch.setattr(history_import, "MAX_TRACKED_KEYS", tracked_keys)
     monkeypatch.setattr(history_import, "_WRITE_ROWS", 7)
-    history = list(random_history(batch_bytes + tracked_keys))
+    history = list(random_history(seed))
     with closing(Database(str(tmp_path))) as database:
         database.require_format(POINTERS_FORMAT)
         imported = history_import.HistoryImport(database, leases)
