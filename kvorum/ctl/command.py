@@ -3,8 +3,8 @@
 import os
 import sys
 
-from kvorum.base.runtime.short_process import prepare_short_process
 from kvorum.base.runtime.utf8 import use_utf8
+from kvorum.tools.short_process import prepare_short_process
 
 
 def main() -> None:
