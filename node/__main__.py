@@ -194,6 +194,8 @@ def _serve(
         else:
             from kvorum.node.join.server import wait_for_identity  # lazy: only --join needs it
 
+            if last_run is None:
+                bootstrap.check_members_to_join(config, config.join.peer_urls, _remote_lookups(config, log))
             identity = wait_for_identity(config, bound, last_run, log, partial(notify_status, environ, log))
             _install_staged_restore(config)
         listeners.listen(bound)

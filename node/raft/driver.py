@@ -106,7 +106,7 @@ class Driver:
             config, delivery, indexes, writer, log, reconfiguration, forwarder, now, logger
         )
         self._capability_gate = CapabilityGate(
-            member_id, transport.connected_since, forwarder.query_applied, forwarder.reject_batch, now, logger
+            member_id, transport.connected_since, forwarder.reject_batch, now, logger
         )
         self._batching = Batching(
             now, leadership.is_quorum_near, runtime.is_cpu_saturated, runtime.call_later, self._schedule_processing
@@ -269,7 +269,7 @@ class Driver:
         if (node := self._lifecycle.active_node) is not None:
             if payload[:1] not in JOIN_KINDS:
                 handle_request = self._reconfiguration.handle_request
-                self._forwarder.on_forward(node, sender, payload, handle_request, self._on_applied)
+                self._forwarder.on_forward(node, sender, payload, handle_request, self._stall_detector.on_peer_applied)
             elif self._joining is not None:
                 self._joining.on_forward(node, sender, payload[:1], payload[1:])
             self._process_ready()
@@ -355,10 +355,6 @@ class Driver:
         if node is None or not (node.is_leader and node.is_single_member()):
             return True
         return self._proposer.has_queued or self._writer.is_blocked or self._delivery.applied_index < node.last_index
-
-    def _on_applied(self, member: int, index: int) -> None:
-        self._stall_detector.on_peer_applied(member, index)
-        self._capability_gate.on_probe_response(member)
 
     def _update_gate(self) -> None:
         if admitted := self._capability_gate.update(self.membership):

@@ -13,7 +13,7 @@ from kvorum.node.cluster_settings import quota_flag
 from kvorum.node.config import ClusterState, Config
 from kvorum.node.disk_state import claim_identity, describe_loss, evaluate, read_state
 from kvorum.node.identity import MemberIdentity
-from kvorum.node.start import first_start
+from kvorum.node.start import first_start, old_peers
 from kvorum.node.start.first_start import Members
 from kvorum.node.start.remote_cluster import RemoteCluster
 
@@ -60,6 +60,12 @@ def load_or_create_identity(config: Config, lookups: RemoteLookups, log: Logger)
     return identity
 
 
+def check_members_to_join(config: Config, urls: Sequence[str], lookups: RemoteLookups) -> None:
+    """With --join and without data, rejects an old cluster before it adds this member. Raises OldPeer."""
+    if read_state(config).identity is None:
+        old_peers.check_peer(lookups.fetch_cluster(urls, BOOTSTRAP_OPTIONS), "a member in --join")
+
+
 def _create_identity(config: Config, lookups: RemoteLookups, log: Logger) -> MemberIdentity:
     name, token = config.name, config.initial_cluster_token
     is_new_cluster = config.initial_cluster_state is ClusterState.NEW
@@ -80,6 +86,7 @@ def _create_identity(config: Config, lookups: RemoteLookups, log: Logger) -> Mem
         raise StartFailed(
             "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs"
         )
+    old_peers.check_peer(remote, "a member of the cluster")
     identity = first_start.join_identity(name, cluster, token, config.max_learners, remote, lookups.resolve)
     if remote.incompatibility_reason:
         log.warn("the running cluster cannot be joined", reason=remote.incompatibility_reason)
@@ -100,7 +107,9 @@ def _check_not_bootstrapped(identity: MemberIdentity, lookups: RemoteLookups, lo
     if remote is None:
         return
     first_start.check_not_bootstrapped(identity, remote)
-    if remote.cluster_id != identity.cluster_id:
+    if remote.cluster_id == identity.cluster_id:
+        old_peers.check_peer(remote, "a member of the cluster")
+    else:
         log.warn(
             "a peer belongs to another cluster; waiting for members of this one",
             local_cluster_id=f"{identity.cluster_id:x}",

@@ -1,5 +1,6 @@
 """Parses a running cluster's responses to GET /members and /version at bootstrap. `remote_http` fetches them."""
 
+import re
 from typing import Final, NamedTuple
 
 import orjson
@@ -16,6 +17,9 @@ REQUIRES_HEADER: Final = "X-Kvorum-Requires"
 """On the response to /members: the capabilities that the cluster's store requires, separated by spaces."""
 QUOTA_HEADER: Final = "X-Kvorum-Quota"
 """On the same response: the fields of the member's QuotaUse, separated by spaces."""
+
+OLDEST_PEER: Final = (0, 31, 0)
+"""The first release from which upgrades are rolling."""
 
 
 class RemoteMember(NamedTuple):
@@ -36,13 +40,15 @@ class RemoteMember(NamedTuple):
 class RemoteCluster(NamedTuple):
     """A running cluster with at least one member, sorted by ID.
 
-    `incompatibility_reason` is the reason why this release cannot join it, or empty.
+    `incompatibility_reason` is the reason why this release cannot join it, or empty. `release` is that of the member
+    that has responded, or empty for etcd.
     """
 
     cluster_id: int
     members: tuple[RemoteMember, ...]
     incompatibility_reason: str = ""
     quota_use: QuotaUse = QuotaUse()
+    release: str = ""
 
     def member(self, member_id: int) -> RemoteMember | None:
         return next((member for member in self.members if member.id == member_id), None)
@@ -80,6 +86,20 @@ def read_members(body: bytes) -> tuple[RemoteMember, ...]:
     if not members:
         raise ValueError("the member list is empty")
     return tuple(sorted(members))
+
+
+def is_too_old(release: str) -> bool:
+    """Whether this is the version of a release before OLDEST_PEER."""
+    match = re.fullmatch(r"([0-9]{1,9})\.([0-9]{1,9})\.([0-9]{1,9})", release)
+    return match is not None and tuple(map(int, match.groups())) < OLDEST_PEER
+
+
+def old_release_reason(release: str) -> str:
+    oldest = ".".join(map(str, OLDEST_PEER))
+    return (
+        f"runs release {release}, but rolling upgrades begin at {oldest}: upgrade all members to {oldest} first, "
+        f"or stop all members and then start them with {THIS_RELEASE.version}"
+    )
 
 
 def incompatibility(kvorum_version: str | None, versions: bytes, required: str = "") -> str:

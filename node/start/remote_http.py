@@ -70,8 +70,10 @@ def _fetch_from_peer(connection: Connection, timeout_s: float) -> RemoteCluster:
         cluster_id = read_cluster_id(headers.get(CLUSTER_ID_HEADER, ""))
         members = read_members(members_body)
         _, versions = connection.get("/version")
-        reason = incompatibility(headers.get(KVORUM_VERSION_HEADER), versions, headers.get(REQUIRES_HEADER, ""))
-        return RemoteCluster(cluster_id, members, reason, read_quota_use(headers.get(QUOTA_HEADER, "")))
+        release = headers.get(KVORUM_VERSION_HEADER)
+        reason = incompatibility(release, versions, headers.get(REQUIRES_HEADER, ""))
+        quota_use = read_quota_use(headers.get(QUOTA_HEADER, ""))
+        return RemoteCluster(cluster_id, members, reason, quota_use, release or "")
 
 
 def connection_to(url: Url, context: ssl.SSLContext | None, timeout_s: float, local_host: str = "") -> Connection:

@@ -16,7 +16,6 @@ from tests import commands
 from tests.identities.site import HOST, OK, Site, grpc_call, grpc_channel
 from tests.identities.steps import KEY, open_streams, other_cluster_flags, put, restore
 from tests.servers import FAST_ELECTIONS
-from tests.upgrade.releases import WITH_JOIN, export_source_tree, use_source_tree
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -205,42 +204,6 @@ def test_cutover_carries_identities_that_are_newer_than_the_standby(site):
     wait_for(lambda: put(proxy, revoked) != OK)
     for server in (west.members[0], proxy):
         assert (put(server, agent), put(server, revoked)) == (OK, errors.CERTIFICATE_REVOKED)
-
-
-@pytest.mark.always
-@pytest.mark.full
-def test_identities_wait_for_the_last_member_of_a_rolling_upgrade(site, tmp_path):
-    tree = export_source_tree(WITH_JOIN, tmp_path)
-    cluster = site.start_cluster(size=3, flags=FAST_ELECTIONS, tree=tree)
-    for line in ("user add root --no-password", "auth enable"):
-        site.ctl(line)
-    for line in ("keyspace create shop", "user add alice --no-password", "role add all", "user grant-role alice all"):
-        site.ctl(line)
-    site.ctl("role grant-permission all readwrite / --prefix")
-    alice, tenant = site.issue("alice"), site.issue("app", "--tenant shop")
-    assert put(cluster.members[0], tenant).code == errors.Code.UNAVAILABLE
-    assert "0.21.0 or later" in site.run("user add a* --pattern")[2]
-
-    def upgrade(member):
-        use_source_tree(member, None)
-        member.restart()
-
-    for member in cluster.members[:2]:
-        upgrade(member)
-    proxy = site.start_proxy(members=cluster.members[:2], flags={"endpoints-auto-sync-interval": "0"})
-    for line in ("user add a* --pattern", f"certificate revoke {alice.certificate}"):
-        assert 'capability "identities" requires an upgrade' in site.run(line)[2]
-    assert 'capability "identities" requires an upgrade' in put(proxy, alice).message
-    listed = site.json("client list")
-    assert [item["server"] for item in listed["unreachable"]] == ["member m3"]
-    upgrade(cluster.members[2])
-    wait_for(lambda: put(proxy, alice) == put(proxy, tenant) == OK)
-    site.add_agents()
-    assert put(proxy, site.issue("agent-1")) == OK
-    use_source_tree(cluster.members[2], tree)
-    cluster.members[2].stop()
-    cluster.members[2].launch()
-    assert cluster.members[2].wait_exited() and "format 8" in cluster.members[2].log_path.read_text()
 
 
 def test_agent_cannot_touch_the_keys_or_leases_of_another_and_is_audited_with_its_proxy(site):

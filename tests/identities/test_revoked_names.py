@@ -163,15 +163,10 @@ def test_names_follow_a_restore_a_move_and_a_cutover(site):
 
 @pytest.mark.always
 @pytest.mark.full
-def test_names_wait_for_every_member_and_an_old_proxy_is_reported(site, tmp_path):
+def test_old_proxy_is_reported_while_names_are_revoked(site, tmp_path):
     tree = export_source_tree(WITH_IDENTITIES, tmp_path)
-    cluster = site.start_cluster(size=2, flags={"enable-auth": "true"}, tree=tree)
+    site.start_cluster(flags={"enable-auth": "true"})
     clients = dict(zip(("", "--keyspace=shop"), add_agents_to_both_keyspaces(site), strict=True))
-    for member, text in zip(cluster.members, ("0.26.0 or later", '"revoked-names" requires an upgrade'), strict=True):
-        for flag in clients:
-            assert text in site.run(f"certificate revoke --name=agent-1 {flag}").errors
-        use_source_tree(member, None)
-        member.restart()
     proxy = site.start_proxy()
     use_source_tree(proxy, tree)
     proxy.restart()

@@ -60,3 +60,14 @@ def writing(connect, acknowledged):
             stop.set()
     for writer in writers:
         writer.result()
+
+
+def restart_together(members, timeout_s=DEADLINE_S):
+    """Upgrades from a release before 0.31.0. The members are killed, so the new release replays their WALs."""
+    for member in members:
+        member.kill()
+    for member in members:
+        use_source_tree(member, None)
+        member.launch()
+    for member in members:
+        member.wait_ready(timeout_s)

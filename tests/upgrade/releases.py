@@ -9,9 +9,8 @@ from kvorum.base.runtime.platforms import unsent_limit_option
 from loadtest.harness import source_trees
 from loadtest.harness.launcher import Server
 
-WITHOUT_AUTH = "cc170d0"
 WITH_AUTH = "4bacb9e"
-"""Both call themselves 0.1.0."""
+"""Release 0.1.0."""
 
 WITH_V2 = "0bc06fb"
 """Release 0.7.0."""
@@ -28,8 +27,8 @@ WITH_IDENTITIES = "1387344d"
 OLDEST_ROLLING = "e81351e9"
 """Release 0.31.0, the first from which rolling upgrades are promised."""
 
-LAST_RELEASE = "bad7b213"
-LAST_VERSION = "0.32.0"
+LAST_RELEASE = "3545f161"
+LAST_VERSION = "0.34.0"
 """The release before the one in the checkout. Raise both with the first change after a release."""
 
 

@@ -1,4 +1,4 @@
-"""A continuous backup from before origin IDs, through a rolling upgrade, a wipe and a restore of its source."""
+"""A continuous backup from before origin IDs, through an upgrade, a wipe and a restore of its source."""
 
 import subprocess
 import sys
@@ -13,15 +13,14 @@ from loadtest.harness.replicas import restore
 from tests.kvorum.tools.backup.live import TIMEOUT_S, TIMEOUTS, following, offline, timelines, wait_for_revision
 from tests.kvorum.tools.backup.snapshots import live_keys, opened
 from tests.servers import COMMON_FLAGS, FAST_ELECTIONS
-from tests.upgrade.harness import writing
+from tests.upgrade.harness import restart_together, writing
 from tests.upgrade.releases import WITH_JOIN, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
 
 
-@pytest.mark.parametrize("members_first", [1, 3])
-def test_backup_of_the_previous_release_exports_and_continues_through_a_rolling_upgrade(tmp_path, members_first):
+def test_backup_of_an_old_release_exports_and_continues_through_an_upgrade(tmp_path):
     backup, tree, acknowledged = tmp_path / "backup", export_source_tree(WITH_JOIN, tmp_path), {}
     old = [sys.executable, "-c", "from kvorum.ctl.command import main; main()", "backup"]
     options = {"env": {**server_environment(), "PYTHONPATH": str(tree)}, "cwd": tree}
@@ -32,13 +31,6 @@ def test_backup_of_the_previous_release_exports_and_continues_through_a_rolling_
         assert offline(f"export --from={backup} {tmp_path}/all.db -w json")["warnings"] == []
         with opened(tmp_path / "all.db") as file:
             assert expected.items() <= {kv.key: kv.mod_revision for kv in live_keys(file)}.items()
-
-    def upgrade(members):
-        for member in members:
-            member.stop()
-            use_source_tree(member, None)
-            member.start()
-            wait_for_writes()
 
     def wipe():
         for member in cluster.members:
@@ -54,14 +46,13 @@ def test_backup_of_the_previous_release_exports_and_continues_through_a_rolling_
             with subprocess.Popen([*old, "follow", f"--to={backup}", endpoints, *TIMEOUTS], **options) as previous:
                 try:
                     wait_for_revision(backup, 1)
-                    upgrade(cluster.members[:members_first])
+                    wait_for_writes()
                     assert_exports_all_writes()
                 finally:
                     previous.kill()
+            restart_together(cluster.members)
             with following(backup, endpoints):
                 wait_for_writes()
-                assert_exports_all_writes()
-                upgrade(cluster.members[members_first:])
                 wait_for(lambda: timelines(backup)[0].origin.id)
                 assert_exports_all_writes()
         (timeline,) = timelines(backup)

@@ -15,7 +15,7 @@ from loadtest.harness.launcher import Kind
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.tools.backup.live import following, wait_for_revision
 from tests.servers import COMMON_FLAGS, FAST_ELECTIONS
-from tests.upgrade.releases import LAST_RELEASE, export_source_tree, use_source_tree
+from tests.upgrade.releases import OLDEST_ROLLING, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
@@ -73,7 +73,7 @@ def test_dead_backup_stays_a_problem_after_restarts_and_a_replacement_until_it_i
 
 
 def test_upgrade_and_rollback_work_while_a_backup_runs(tmp_path):
-    previous, location = export_source_tree(LAST_RELEASE, tmp_path), tmp_path / "backup"
+    previous, location = export_source_tree(OLDEST_ROLLING, tmp_path), tmp_path / "backup"
     with closing(Cluster(Kind.KVORUM, tmp_path, 3, COMMON_FLAGS | FAST_ELECTIONS)) as cluster:
 
         def roll(members, tree):

@@ -1,4 +1,4 @@
-"""A rolling upgrade from 0.7.0 with keyspaces and v2 data, on three members with mTLS and authentication."""
+"""An upgrade from 0.7.0 with keyspaces and v2 data, on three members with mTLS and authentication."""
 
 import subprocess
 from contextlib import closing
@@ -7,17 +7,15 @@ from itertools import count, takewhile
 
 import pytest
 
-from kvorum import Client, errors
-from kvorum.base.protocol.keyspaces import ANY_EPOCH, path_prefix
+from kvorum import Client
 from kvorum.client import api
-from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, CreateRequest, DescribeRequest
+from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, DescribeRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest
-from kvorum.tools.source.catalog import CREATE
 from kvorum.tools.source.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool_path
-from tests.upgrade.harness import REPEATS, secure_cluster, writing
-from tests.upgrade.releases import WITH_V2, export_source_tree, release_of, use_source_tree
+from tests.upgrade.harness import REPEATS, restart_together, secure_cluster, writing
+from tests.upgrade.releases import WITH_V2, export_source_tree, release_of
 from tests.v2 import FLAGS, V2
 from tests.waiting import DEADLINE_S
 
@@ -41,7 +39,7 @@ def enable_auth(db, password):
 
 @pytest.mark.full
 @pytest.mark.always
-def test_rolling_upgrade_keeps_data_and_gates_new_operations_until_last_member(cluster, tls, tmp_path):
+def test_joint_restart_keeps_keyspaces_and_v2_data(cluster, tls, tmp_path):
     assert {release_of(member) for member in cluster.members} == {"0.7.0"}
     with Client(cluster.addresses[0], tls=tls, timeout=DEADLINE_S) as db:  # it waits for its only endpoint
         enable_auth(db, "secret")
@@ -101,29 +99,15 @@ def test_rolling_upgrade_keeps_data_and_gates_new_operations_until_last_member(c
     with tenant() as db, db.lease(ttl=60) as lease, db.watch(prefix="k/", after=1) as changes:
         db.put("leased", "alive", lease=lease)
         with writing(tenant, acknowledged) as progress:
-            for member in cluster.members:
-                progress()
-                write_v2()
-                if member is last:
-                    for rejected in (ctl(first, restore), ctl(last, restore)):
-                        assert 'capability "keyspace-restore" requires an upgrade' in rejected
-                    for line in ("keyspace create gamma --common-name=cn", "keyspace update beta --weight=2"):
-                        assert 'capability "tenants" requires an upgrade' in ctl(first, line)
-                        assert "require members of release 0.11.0" in ctl(last, line)
-                    cause = renew_under_nospace()
-                    assert errors.NO_SPACE.message in cause and 'capability "v2-overwrite"' in cause
-                    assert f"({last.name}, release 0.7.0)" in cause and not describe().v2.all_members_stop
-                    # The earlier release still takes this write. The others must store it too.
-                    change("LINK", new_id=1, lineage=1)
-                    change("FREEZE", attempt=Attempt(id=1))
-                    with V2(first.address, tls) as new, v2(last) as old:
-                        assert new.set("/frozen").json["cause"] == errors.IS_FROZEN.message
-                        assert old.set("/frozen", "old release").status == 201
-                    change("THAW", attempt=Attempt(id=1))
-                member.kill() if member is last else member.stop()  # the last one replays its log
-                progress()
-                use_source_tree(member, None)
-                member.start()
+            progress()
+            write_v2()
+            # The earlier release takes a v2 write while it is frozen. The replay of its WAL must store it too.
+            change("LINK", new_id=1, lineage=1)
+            change("FREEZE", attempt=Attempt(id=1))
+            with v2(last) as old:
+                assert old.set("/frozen", "old release").status == 201
+            change("THAW", attempt=Attempt(id=1))
+            restart_together(cluster.members)
             progress()
             write_v2()
         end = db.put("k/end", "k/end" * REPEATS).revision
@@ -145,16 +129,3 @@ def test_rolling_upgrade_keeps_data_and_gates_new_operations_until_last_member(c
                 assert frozen.json["node"]["value"] == "old release"
                 states.add((direct.hash_keys(revision=end), frozen.index))
         assert len(states) == 1
-
-    # A member that is rolled back in the middle of a restore must stop, instead of keeping the replaced copy.
-    with connect(last.address) as db:
-        old = db.call(CREATE, CreateRequest(name="gamma", nonce=1, lineage=1)).entry
-        staged = db.call(CREATE, CreateRequest(name="gamma", nonce=2, importing=True, replaces=old.id)).entry
-    last.stop()
-    replace = api.Method(path_prefix(staged.id, ANY_EPOCH) + CHANGE.path, CHANGE.request, CHANGE.reply)
-    with connect(first.address) as db:
-        db.get("k")  # waits for a leader
-        db.call(replace, ChangeRequest(action="REPLACE", id=staged.id, version=1, revision=1, replaces=old.id))
-    use_source_tree(last, tmp_path / WITH_V2)
-    last.launch()
-    wait_until(lambda: last.log_records("(op 49, "), "the earlier release to stop", DEADLINE_S)

@@ -16,8 +16,8 @@ from kvorum.pb.rpc_pb2 import TxnRequest
 from kvorum.tools.source.catalog import CREATE, LIST
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool_path
-from tests.upgrade.harness import REPEATS, secure_cluster, writing
-from tests.upgrade.releases import WITH_PARKING, WITH_V2, export_source_tree, release_of, use_source_tree
+from tests.upgrade.harness import REPEATS, restart_together, secure_cluster, writing
+from tests.upgrade.releases import OLDEST_ROLLING, WITH_PARKING, export_source_tree, release_of, use_source_tree
 
 pytestmark = pytest.mark.live
 
@@ -75,7 +75,7 @@ def compact_index(member):
 @pytest.mark.always
 def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_path, tls):
     flags = {"snapshot-count": "10", "snapshot-catchup-entries": "2"}
-    tree = export_source_tree(WITH_V2, tmp_path)
+    tree = export_source_tree(OLDEST_ROLLING, tmp_path)
     connect = partial(Client, tls=tls, timeout=TIMEOUT_S)
     acknowledged = {}
 
@@ -98,8 +98,6 @@ def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_pa
         with large_writes(partial(connect, source.addresses, keyspace="alpha"), acknowledged) as progress:
             for member in source.members:
                 progress()
-                if member is last:
-                    assert parked_requests(first) == parked_requests(second) == 0
                 member.stop()
                 use_source_tree(member, None)
                 member.flags |= flags
@@ -163,13 +161,11 @@ def test_upgrade_from_a_release_that_parks_loses_no_write_or_lease(tmp_path, tls
                 large_writes(partial(connect, cluster.addresses, keyspace="alpha"), large) as progress,
                 writing(partial(connect, cluster.addresses), small) as wait_for_writes,
             ):
-                for member in cluster.members:
-                    member.stop()
-                    wait_for_writes()
-                    use_source_tree(member, None)
-                    member.start(TIMEOUT_S)
-                    progress()
-                    wait_for_writes()
+                progress()
+                wait_for_writes()
+                restart_together(cluster.members, TIMEOUT_S)
+                progress()
+                wait_for_writes()
             last = db.put("end", "").revision
             hashes = set()
             for member in cluster.members:

@@ -26,7 +26,9 @@ from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.engine import MIB, database_exists, link_files
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.membership import TABLE, Membership
 from kvorum.node.snapshot_files import Files
+from kvorum.node.start.old_peers import OldPeer
 
 RETRY_S: Final = 1.0
 """Retry interval for opening the database on a full disk."""
@@ -94,7 +96,10 @@ class ProcessHost:
         logger: Logger,
         confirm_store: ConfirmStore = lambda _index, _term: True,
         run_dir: str | None = None,
+        check_peers: Callable[[Membership], None] = lambda _membership: None,
     ) -> None:
+        """`check_peers` gets the stored members before anything is written, and may raise OldPeer."""
+        self._check_peers = check_peers
         self._confirm_store = confirm_store
         self._run_dir = run_dir
         self.now: Callable[[], float] = time.monotonic
@@ -125,7 +130,7 @@ class ProcessHost:
         while True:
             try:
                 return self._check_and_open(lessor, header_fields)
-            except Stopped:
+            except (Stopped, OldPeer):
                 raise
             except Exception as error:
                 if not is_no_space(error):
@@ -153,6 +158,7 @@ class ProcessHost:
             database.verify(rows.CURRENT_END, rows.HISTORY)
             database.verify(rows.HISTORY_END, rows.VERSIONS)
             database.verify(rows.VERSIONS_END)
+            self._check_peers(Membership(database.scan_table(TABLE)))
             if not self._confirm_store(store.cursor.index, store.cursor.term):
                 raise Stopped
             Path(self._db_path, PROBE_NAME).unlink(missing_ok=True)

@@ -13,7 +13,7 @@ from tests.kvorum.tools.backup.live import following, offline, running, wait_for
 from tests.node.join.damage import DAMAGES, fill
 from tests.node.join.machines import checked_writes, flags_of, machines, restore
 from tests.servers import start_proxy
-from tests.upgrade.releases import WITH_JOIN, WITH_PARKING, export_source_tree, use_source_tree
+from tests.upgrade.releases import OLDEST_ROLLING, export_source_tree, use_source_tree
 from tests.v2 import V2
 from tests.waiting import DEADLINE_S, wait_for
 
@@ -120,7 +120,7 @@ def test_repaired_standby_takes_over_in_a_cutover_and_a_keyspace_moves_from_it(t
 
 @pytest.mark.always
 def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):
-    tree = export_source_tree(WITH_PARKING, tmp_path)
+    tree = export_source_tree(OLDEST_ROLLING, tmp_path)
     with machines(tmp_path, secure=False) as cluster:
         initial = ",".join(f"{member.name}={member.peer_url}" for member in cluster.members)
         for member in cluster.members:
@@ -135,10 +135,6 @@ def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):
             newcomer.launch()
             newcomer.wait_until_waiting("does not run with --join")
             for member in cluster.members:
-                if member is cluster.members[-1]:
-                    if cluster.leader() is member:
-                        cluster.ctl(f"move-leader {ids[cluster.members[0].name]:x}")
-                    newcomer.wait_until_waiting(f"requires an upgrade of member {ids[member.name]:x}")
                 member.is_static = False
                 use_source_tree(member, None)
                 member.restart(DEADLINE_S)
@@ -148,7 +144,7 @@ def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):
 
 @pytest.mark.always
 def test_cluster_with_join_loses_no_write_in_a_rolling_upgrade_a_mixed_repair_and_a_rollback(tmp_path):
-    tree = export_source_tree(WITH_JOIN, tmp_path)
+    tree = export_source_tree(OLDEST_ROLLING, tmp_path)
     with machines(tmp_path) as cluster:
         for member in cluster.members:
             use_source_tree(member, tree)

@@ -38,11 +38,11 @@ def publish(group, version_of_c, *, store_format=1, known_to=MEMBERS):
         group[member].send_control(Kind.MEMBERS, membership.state().SerializeToString())
 
 
-def request(group, *ops, at=A, origin=FRONT, user=b""):
+def request(group, *ops, at=A, origin=FRONT, user=b"", ticks=25):
     """The sequences that were logged; they begin at 1."""
     batch = pack_batch(origin, at, INCARNATION, 1, [pack_record(op, b"", user) for op in ops])
     group[at].propose(unpack_frame(pack_frame(origin, Kind.PROPOSALS, 0, batch)))
-    group.tick(25)
+    group.tick(ticks)
     logged = [proposal for entry in data(group[A].entries()) for proposal in iter_batches(entry)]
     return [proposal.first_sequence + offset for proposal in logged for offset in range(proposal.size)]
 
@@ -74,24 +74,28 @@ def test_capability_gate_checks_record_flags_and_internal_proposals(group):
     assert len(group[A].take_replies(Process.APPLY)) == 1
 
 
-@pytest.mark.slow
-def test_member_without_published_capabilities_is_probed_on_each_connection(group):
-    publish(group, LEGACY)
-    assert request(group, Op.USER_ADD) == [1], "the request waits for the probe"
-    group.network.partitioned = {C}
-    assert request(group, Op.USER_ADD) == [1]
-    group.network.partitioned = set()
-    group[C].driver.on_forward = lambda _sender, _payload: None  # it returns with a build that ignores the probe
-    group[A].driver._capability_gate._connected_since = lambda _member: 1.0
+@pytest.mark.parametrize("version", ["", LEGACY])
+def test_running_member_without_published_capabilities_has_those_of_the_oldest_supported_release(group, version):
+    publish(group, version)
+    assert request(group, Op.USER_ADD, Op.KEYSPACE_CREATE, Op.UPDATE_CLUSTER) == [1, 2]
+    assert b"member c (mc, release unknown)" in group[A].take_replies()[0][2]
+
+
+def test_request_waits_for_a_member_that_has_just_connected_to_publish(group):
+    connected_at = group.clock.now_s
+    group[A].driver._capability_gate._connected_since = lambda _member: connected_at
+    publish(group, "")
+    assert request(group, Op.UPDATE_CLUSTER, ticks=5) == []
+    publish(group, CURRENT)
     group.tick()
-    assert request(group, Op.USER_ADD) == []
-    assert b"member c (mc, release 0.1.0)" in group[A].take_replies()[0][2]
+    assert len(data(group[A].entries())) == 1
+    assert group[A].take_replies() == []
 
 
 @pytest.mark.parametrize(
     ("version", "store_format", "logged"),
     [(CURRENT, 1, [1]), ("", 1, [1]), (LEGACY, 1, []), (LEGACY, USERS_FORMAT, [1])],
-    ids=["published", "never started", "never probed", "already in use"],
+    ids=["published", "never started", "first release", "already in use"],
 )
 def test_down_member_blocks_new_op_only_if_its_capabilities_are_unknown(group, version, store_format, logged):
     group.network.partitioned = {C}

@@ -19,7 +19,14 @@ from kvorum.base.net.self_signed import write_certificate
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.node.config import PeerTls
 from kvorum.node.start import remote_http
-from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember, incompatibility, read_cluster_id, read_members
+from kvorum.node.start.remote_cluster import (
+    RemoteCluster,
+    RemoteMember,
+    incompatibility,
+    is_too_old,
+    read_cluster_id,
+    read_members,
+)
 from tests.node.flags.parsing import config
 from tests.waiting import DEADLINE_S
 
@@ -34,6 +41,7 @@ CLUSTER = RemoteCluster(
         RemoteMember(803679140075010678, "a", ("http://127.0.0.1:3",), ("http://c:1", "http://c:2"), False),
         RemoteMember(16176411575800646354, "", ("http://127.0.0.1:1", "http://127.0.0.1:2"), (), True),
     ),
+    release="0.1.0",
 )
 DOCUMENTS = st.recursive(
     st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.text(),
@@ -327,3 +335,13 @@ class TestTls:
         files = (f"--peer-cert-file={tmp_path / 'x'}", f"--peer-key-file={tmp_path / 'x'}")
         with pytest.raises(OSError, match="there is no certificate in it"):
             QueryResult("https://127.0.0.1:1", tls=config(*files).peer_tls)
+
+
+@pytest.mark.parametrize(
+    ("release", "expected"),
+    [("0.1.0", True), ("0.4.0", True), ("0.30.9", True), ("0.31.0", False), ("0.100.0", False), ("1.0.0", False)]
+    + [(text, False) for text in ("", "0.1", "x.y.z", "0.1." + "9" * 5000)],
+    ids=lambda value: str(value)[:10],
+)
+def test_only_releases_before_0_31_are_too_old(release: str, expected: bool) -> None:
+    assert is_too_old(release) is expected

@@ -1,4 +1,4 @@
-"""A rolling upgrade from release 0.1.0, under writes, with mTLS and authentication, loses nothing.
+"""A cluster of release 0.1.0 with mTLS and authentication loses nothing when all members restart on this one.
 
 `--scale` multiplies the number of acknowledged writes between two steps.
 """
@@ -11,8 +11,8 @@ import pytest
 
 from kvorum import Client, __version__
 from loadtest.harness.launcher import wait_until
-from tests.upgrade.harness import REPEATS, secure_cluster, writing
-from tests.upgrade.releases import WITH_AUTH, export_source_tree, release_of, use_source_tree
+from tests.upgrade.harness import REPEATS, restart_together, secure_cluster, writing
+from tests.upgrade.releases import WITH_AUTH, export_source_tree, release_of
 from tests.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.live
@@ -27,7 +27,7 @@ def cluster(tmp_path, tls):
 
 @pytest.mark.full
 @pytest.mark.always
-def test_rolling_upgrade_under_load_loses_no_write_event_lease_or_user(cluster, tls):
+def test_joint_restart_under_load_loses_no_write_event_lease_or_user(cluster, tls):
     assert {release_of(member) for member in cluster.members} == {"0.1.0"}
     with Client(cluster.addresses[0], tls=tls, timeout=DEADLINE_S) as db:  # it waits for its only endpoint
         db.add_user("root", "secret")
@@ -47,18 +47,10 @@ def test_rolling_upgrade_under_load_loses_no_write_event_lease_or_user(cluster, 
         db.put("leased", "alive", lease=lease)
         with writing(partial(connect, cluster.addresses), acknowledged) as wait_for_writes:
             wait_for_writes()
-            for member in cluster.members:
-                member.stop()
-                wait_for_writes()
-                add_a_user_at_each_member()
-                assert not any(
-                    list(other.data_dir.glob("member/db/*.blob")) or other.log_records("migrating")
-                    for other in cluster.members
-                )
-                use_source_tree(member, None)
-                member.start()
-                wait_for_writes()
-                add_a_user_at_each_member()
+            add_a_user_at_each_member()
+            restart_together(cluster.members)
+            wait_for_writes()
+            add_a_user_at_each_member()
         last = db.put("k/end", "k/end" * REPEATS).revision
         before_end = takewhile(lambda change: change.revision < last, changes)
         watched = [(event.key, change.revision) for change in before_end for event in change]
