@@ -11,6 +11,9 @@ from kvorum.base.wire.grpc import codec
 from kvorum.pb.relay_pb2 import RelayedRenewalRequest
 from kvorum.proxy.lease.renewals import LeaseKey, id_of
 
+MIN_BATCH_RENEWALS: Final = 2
+"""A single renewal costs a member less than a batch of one."""
+
 _BATCH_OVERHEAD_BYTES: Final = 16
 """The first number, and the tag and length of the IDs."""
 
@@ -45,11 +48,13 @@ class RenewalEncoder:
 
     def encode(self, keys: list[LeaseKey], first_number: int) -> bytes:
         """Returns the framed requests for renewals with consecutive numbers. Either all have a token, or none."""
-        groups = _split(keys) if self._batches is _Batches.ACCEPTED else ([key] for key in keys)
         requests = []
         number = first_number
-        for group in groups:
-            requests.append(_encode_batch(group, number) if len(group) > 1 else self._encode_single(group[0], number))
+        for group in _split(keys):
+            if self._batches is _Batches.ACCEPTED and len(group) >= MIN_BATCH_RENEWALS:
+                requests.append(_encode_batch(group, number))
+            else:
+                requests += [self._encode_single(key, own_number) for own_number, key in enumerate(group, number)]
             number += len(group)
         return b"".join(requests)
 

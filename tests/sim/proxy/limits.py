@@ -12,6 +12,7 @@ from kvorum.node.apply import event_feed
 from kvorum.node.front.watch import deliveries, registrations, shared_streams
 from kvorum.node.watch import large, registry
 from kvorum.proxy.forward import pools
+from kvorum.proxy.lease import encoding
 from kvorum.proxy.settings import dialing
 from kvorum.proxy.watch import buffer, hub, oversized, session
 
@@ -37,6 +38,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((shared_streams,), "LARGE_BYTES", (64 << 10,)),
     ((registrations,), "MAX_QUEUED_BYTES", (128 << 10,)),
     ((session,), "QUIET_S", (0.5, 3.0)),
+    ((encoding,), "MIN_BATCH_RENEWALS", (1, 1, 2)),  # few of a simulation's renewals coincide
 )
 """The objects that have a constant, its name, and the values to choose from."""
 
