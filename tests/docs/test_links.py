@@ -8,7 +8,7 @@ import pytest
 from tests.docs.citations import ROOT, python_files
 
 PAGES = (
-    *(ROOT / f"{name}.md" for name in ("README", "SECURITY", "CONTRIBUTING")),
+    *(ROOT / f"{name}.md" for name in ("README", "CHANGELOG", "SECURITY", "CONTRIBUTING")),
     *sorted((ROOT / "docs").rglob("*.md")),
 )
 LINK = re.compile(r"\]\(([^)\s]+)\)")
