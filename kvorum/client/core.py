@@ -203,24 +203,30 @@ class Core:
                 continue
             action = classify(path, code, text, outcome.sent)
             backoff_s = CALL_BACKOFF.after(backoff_s)
-            needed_s = backoff_s + DEADLINE_MARGIN_S if text in NOT_ACTIVE_MESSAGES else backoff_s
-            has_time = deadline_at is None or upstream.now() + needed_s < deadline_at
+            has_time = _has_time_to_retry(text, upstream.now() + backoff_s, deadline_at)
             if action is Action.RETRY and endpoint is None and has_time and self.retries_calls:
                 upstream.notify_retry(path, text)
                 if outcome.head is not None:
                     last_rejection = outcome
-                if len(self._settings.endpoints) > 1 and outcome.sent:
-                    self.avoid(outcome.channel.address)
+                self._prefer_other_endpoint(outcome)
                 await asyncio.sleep(backoff_s * random.uniform(0.8, 1.2))
                 upstream = self.upstream  # it may have been closed meanwhile
                 now = upstream.now()
                 continue
             if last_rejection is not None and code == Code.DEADLINE_EXCEEDED and not outcome.sent:
                 outcome = last_rejection  # a member's error is more useful than the others being unreachable
-            maybe_applied = action is Action.FAIL_MAYBE_APPLIED
-            if maybe_applied and text == NO_SPACE.message:
-                maybe_applied = not await self._is_kvorum(outcome.channel.address, deadline_at)
+            maybe_applied = await self._is_maybe_applied(action, text, outcome.channel.address, deadline_at)
             raise self._error_for(outcome, maybe_applied, target)
+
+    def _prefer_other_endpoint(self, failed: AwaitableCall) -> None:
+        if len(self._settings.endpoints) > 1 and failed.sent:
+            self.avoid(failed.channel.address)
+
+    async def _is_maybe_applied(self, action: Action, text: str, address: str, deadline_at: float | None) -> bool:
+        """Whether a failed call may have taken effect. After NOSPACE, that is possible only at etcd."""
+        if action is not Action.FAIL_MAYBE_APPLIED:
+            return False
+        return text != NO_SPACE.message or not await self._is_kvorum(address, deadline_at)
 
     async def _is_kvorum(self, address: str, deadline_at: float | None) -> bool:
         now, endpoint = self.upstream.now(), self._resolve_endpoint(address)
@@ -453,3 +459,8 @@ def _retrieve_exception(task: asyncio.Task[None]) -> None:
     """In case no caller is waiting for the task any more."""
     if not task.cancelled():
         task.exception()
+
+
+def _has_time_to_retry(error_text: str, retry_at: float, deadline_at: float | None) -> bool:
+    margin_s = DEADLINE_MARGIN_S if error_text in NOT_ACTIVE_MESSAGES else 0
+    return deadline_at is None or retry_at + margin_s < deadline_at

@@ -135,31 +135,12 @@ def build_config(
     advertise_clients = values.urls("advertise-client-urls")
     checks.check_host_urls("initial-advertise-peer-urls", advertise_peers)
     checks.check_host_urls("advertise-client-urls", advertise_clients)
-    checks.check_bootstrap(flags)
-    check_v2(values)
-    checks.check_timing(values.number("heartbeat-interval"), values.number("election-timeout"))
-    checks.check_advertised(flags)
-    checks.check_revision_bump(values.number("force-new-cluster-bump-revision"))
-    mode = values.text("auto-compaction-mode")
-    if not mode:
-        raise CheckFailed("undefined auto-compaction-mode")
-    if mode not in tuple(CompactionMode):
-        raise CheckFailed(f"unknown auto-compaction-mode {quote(mode)}")
-    state = values.text("initial-cluster-state")
-    if state not in tuple(ClusterState):
-        raise CheckFailed(f"unexpected clusterState {quote(state)}")
-    gates = values.gates()
-    checks.check_gates(gates)
-    checks.check_positive_duration("compact-hash-check-time", values.number("compact-hash-check-time"))
-    min_version, max_version = values.text("tls-min-version"), values.text("tls-max-version")
-    checks.check_tls_versions(min_version, max_version, values.texts("cipher-suites"))
+    _check_cluster_flags(values)
     tracing = _build_tracing(values)
-    if (transport := values.text("link-transport")) not in SETTINGS["link-transport"].choices:
-        raise CheckFailed(f"--link-transport must be auto or zeromq (set to {quote(transport)})")
-    if not 1 <= values.number("front-workers") <= FRONT_WORKERS_MAX:
-        raise CheckFailed(f"--front-workers must be 1 to {FRONT_WORKERS_MAX} (set to {values.number('front-workers')})")
+    _check_process_flags(values)
 
-    retention = _parse_auto_compaction(CompactionMode(mode), values.text("auto-compaction-retention"))
+    compaction_mode = CompactionMode(values.text("auto-compaction-mode"))
+    retention = _parse_auto_compaction(compaction_mode, values.text("auto-compaction-retention"))
     try:
         ciphers = openssl_ciphers(values.texts("cipher-suites"))
     except ValueError as error:
@@ -173,27 +154,13 @@ def build_config(
     if auto_tls:
         cert_file, key_file = f"{data_dir}/fixtures/client/cert.pem", f"{data_dir}/fixtures/client/key.pem"
     secure = any(url.is_secure for url in (*clients, *http_only, *metrics))
-    cns, hostnames = values.texts("client-cert-allowed-cn"), values.texts("client-cert-allowed-hostname")
-    if secure:
-        checks.check_client_files(values.text("client-cert-file"), values.text("client-key-file"))
-        checks.check_allowed_names(cns, hostnames)
-    if values.switch("enable-auth") and not (values.switch("client-cert-auth") and any(u.is_secure for u in clients)):
-        raise CheckFailed("--enable-auth requires --cluster-secret, or --client-cert-auth and an https client URL")
-    client_tls = ListenerTls(
-        cert_file=cert_file,
-        key_file=key_file,
-        trusted_ca_file=values.text("trusted-ca-file"),
-        crl_file=values.text("client-crl-file"),
-        client_cert_auth=values.switch("client-cert-auth"),
-        allowed_cns=cns,
-        allowed_hostnames=hostnames,
-        min_version=TlsVersion(min_version or TlsVersion.TLS12),
-        max_version=TlsVersion(max_version) if max_version else None,
-        cipher_suites=ciphers,
-    )
+    _check_client_authentication(values, clients, is_secure=secure)
+    client_tls = _build_client_tls(values, cert_file, key_file, ciphers)
+    gates = values.gates()
     initial_cluster = values.text("initial-cluster")
     discovery_srv = values.text("discovery-srv")
     discovery = _build_discovery(values)
+    is_discovered = any((discovery_srv, discovery is not None, values.text("discovery"), flags.get("join")))
     cluster = parse_initial_cluster(initial_cluster) if initial_cluster else {}
     log_records: list[DeferredLog] = []
     if cluster.get(name) != advertise_peers:
@@ -217,15 +184,13 @@ def build_config(
         listen_peer_urls=peers,
         advertise_client_urls=advertise_clients,
         initial_advertise_peer_urls=advertise_peers,
-        initial_cluster=()
-        if discovery_srv or discovery is not None or values.text("discovery") or flags.get("join")
-        else tuple((cluster or {name: advertise_peers}).items()),
+        initial_cluster=() if is_discovered else tuple((cluster or {name: advertise_peers}).items()),
         discovery_srv=discovery_srv,
         discovery_srv_name=values.text("discovery-srv-name"),
         discovery=discovery,
         v2_discovery=v2_discovery(values),
         initial_cluster_token=values.text("initial-cluster-token"),
-        initial_cluster_state=ClusterState(state),
+        initial_cluster_state=ClusterState(values.text("initial-cluster-state")),
         force_new_cluster=values.switch("force-new-cluster"),
         started_with_force=values.switch("force-new-cluster"),
         forced_revision_bump=values.number("force-new-cluster-bump-revision"),
@@ -239,7 +204,7 @@ def build_config(
         snapshot_catchup_entries=values.positive("snapshot-catchup-entries"),
         max_wals=values.number("max-wals"),
         unsafe_no_fsync=values.switch("unsafe-no-fsync"),
-        quota_backend_bytes=None if quota < 0 else quota or DEFAULT_QUOTA_BYTES,
+        quota_backend_bytes=_quota_bytes(quota),
         has_quota_flag=quota != 0,
         max_txn_ops=values.number("max-txn-ops"),
         max_request_bytes=values.number("max-request-bytes"),
@@ -287,6 +252,66 @@ def build_config(
     except ValueError as error:
         raise CheckFailed(str(error)) from None
     return config, log_records + _config_warnings(values, config, cert_file or key_file)
+
+
+def _check_cluster_flags(values: FlagValues) -> None:
+    """Validates the flags for the bootstrap, timing, compaction, feature gates and TLS versions."""
+    checks.check_bootstrap(values.explicit)
+    check_v2(values)
+    checks.check_timing(values.number("heartbeat-interval"), values.number("election-timeout"))
+    checks.check_advertised(values.explicit)
+    checks.check_revision_bump(values.number("force-new-cluster-bump-revision"))
+    mode = values.text("auto-compaction-mode")
+    if not mode:
+        raise CheckFailed("undefined auto-compaction-mode")
+    if mode not in tuple(CompactionMode):
+        raise CheckFailed(f"unknown auto-compaction-mode {quote(mode)}")
+    state = values.text("initial-cluster-state")
+    if state not in tuple(ClusterState):
+        raise CheckFailed(f"unexpected clusterState {quote(state)}")
+    checks.check_gates(values.gates())
+    checks.check_positive_duration("compact-hash-check-time", values.number("compact-hash-check-time"))
+    checks.check_tls_versions(
+        values.text("tls-min-version"), values.text("tls-max-version"), values.texts("cipher-suites")
+    )
+
+
+def _check_process_flags(values: FlagValues) -> None:
+    if (transport := values.text("link-transport")) not in SETTINGS["link-transport"].choices:
+        raise CheckFailed(f"--link-transport must be auto or zeromq (set to {quote(transport)})")
+    if not 1 <= values.number("front-workers") <= FRONT_WORKERS_MAX:
+        raise CheckFailed(f"--front-workers must be 1 to {FRONT_WORKERS_MAX} (set to {values.number('front-workers')})")
+
+
+def _check_client_authentication(values: FlagValues, clients: tuple[Url, ...], *, is_secure: bool) -> None:
+    """`is_secure` means that some listener for clients or metrics uses TLS."""
+    if is_secure:
+        checks.check_client_files(values.text("client-cert-file"), values.text("client-key-file"))
+        checks.check_allowed_names(values.texts("client-cert-allowed-cn"), values.texts("client-cert-allowed-hostname"))
+    has_mtls = values.switch("client-cert-auth") and any(url.is_secure for url in clients)
+    if values.switch("enable-auth") and not has_mtls:
+        raise CheckFailed("--enable-auth requires --cluster-secret, or --client-cert-auth and an https client URL")
+
+
+def _build_client_tls(values: FlagValues, cert_file: str, key_file: str, ciphers: tuple[str, ...]) -> ListenerTls:
+    max_version = values.text("tls-max-version")
+    return ListenerTls(
+        cert_file=cert_file,
+        key_file=key_file,
+        trusted_ca_file=values.text("trusted-ca-file"),
+        crl_file=values.text("client-crl-file"),
+        client_cert_auth=values.switch("client-cert-auth"),
+        allowed_cns=values.texts("client-cert-allowed-cn"),
+        allowed_hostnames=values.texts("client-cert-allowed-hostname"),
+        min_version=TlsVersion(values.text("tls-min-version") or TlsVersion.TLS12),
+        max_version=TlsVersion(max_version) if max_version else None,
+        cipher_suites=ciphers,
+    )
+
+
+def _quota_bytes(flag: int) -> int | None:
+    """The quota that --quota-backend-bytes selects. A negative value disables it, and 0 is the default."""
+    return None if flag < 0 else flag or DEFAULT_QUOTA_BYTES
 
 
 def _advertised_urls(
@@ -433,6 +458,28 @@ def _initial_retention_s(text: str) -> int:
 
 
 def _config_warnings(values: FlagValues, config: Config, tls_file: str) -> list[DeferredLog]:
+    log_records = _ignored_setting_warnings(values, config)
+    if config.name == "default" and config.v2_proxy.mode is ProxyMode.OFF:
+        msg = (
+            "it isn't recommended to use default name, please set a value for --name. "
+            "Members of one cluster need different names"
+        )
+        log_records.append(warning(msg))
+    if not values.text("data-dir"):
+        log_records.append(warning("'data-dir' was empty; using default", data_dir=config.data_dir))
+    quota = config.quota_backend_bytes
+    if quota is not None and quota > SUGGESTED_QUOTA_MAX_BYTES:
+        fields = {"quota_size_bytes": quota, "suggested_max_bytes": SUGGESTED_QUOTA_MAX_BYTES}
+        log_records.append(warning("quota exceeds the recommended maximum", **fields))
+    detail = values.text("metrics")
+    if detail not in ("", *MetricsDetail):
+        log_records.append(warning("unknown --metrics value; using basic", metrics=detail))
+    log_records += _auto_tls_warnings(values, config)
+    log_records += _plaintext_warnings(values, config, tls_file)
+    return log_records
+
+
+def _ignored_setting_warnings(values: FlagValues, config: Config) -> list[DeferredLog]:
     log_records = [
         warning("flag has no effect in kvorum and is ignored", flag="--" + name)
         for name in values.explicit
@@ -449,21 +496,11 @@ def _config_warnings(values: FlagValues, config: Config, tls_file: str) -> list[
     gates = values.gates()
     ignored_gates = [name for name, gate in GATES.items() if gate.is_ignored and gates[name] != gate.default]
     log_records += [warning("feature gate has no effect in kvorum and is ignored", gate=name) for name in ignored_gates]
-    if config.name == "default" and config.v2_proxy.mode is ProxyMode.OFF:
-        msg = (
-            "it isn't recommended to use default name, please set a value for --name. "
-            "Members of one cluster need different names"
-        )
-        log_records.append(warning(msg))
-    if not values.text("data-dir"):
-        log_records.append(warning("'data-dir' was empty; using default", data_dir=config.data_dir))
-    quota = config.quota_backend_bytes
-    if quota is not None and quota > SUGGESTED_QUOTA_MAX_BYTES:
-        fields = {"quota_size_bytes": quota, "suggested_max_bytes": SUGGESTED_QUOTA_MAX_BYTES}
-        log_records.append(warning("quota exceeds the recommended maximum", **fields))
-    detail = values.text("metrics")
-    if detail not in ("", *MetricsDetail):
-        log_records.append(warning("unknown --metrics value; using basic", metrics=detail))
+    return log_records
+
+
+def _auto_tls_warnings(values: FlagValues, config: Config) -> list[DeferredLog]:
+    log_records = []
     if values.switch("auto-tls") and not config.auto_tls:
         log_records.append(warning("ignoring client auto TLS since certs given"))
     peer_tls = config.peer_tls
@@ -471,10 +508,16 @@ def _config_warnings(values: FlagValues, config: Config, tls_file: str) -> list[
         log_records.append(warning("ignoring peer auto TLS since certs given"))
     elif peer_tls.auto and values.switch("peer-client-cert-auth"):
         log_records.append(warning("peer certificates are not verified with --peer-auto-tls"))
+    return log_records
+
+
+def _plaintext_warnings(values: FlagValues, config: Config, tls_file: str) -> list[DeferredLog]:
+    """Warns of each listener without TLS for which TLS settings were given."""
+    log_records = []
     clients = (*config.listen_client_urls, *config.listen_client_http_urls)
     for field, urls, file, prefix, switch in (
         ("client_url", clients, tls_file, "client", "client-cert-auth"),
-        ("peer_url", config.listen_peer_urls, peer_tls.cert_file, "peer", "peer-client-cert-auth"),
+        ("peer_url", config.listen_peer_urls, config.peer_tls.cert_file, "peer", "peer-client-cert-auth"),
     ):
         requires_certificate = (
             values.switch(switch)

@@ -102,18 +102,16 @@ class Proposer:
             self._enqueue([batch for batch in proposals if batch.sender != Process.APPLY])
             return False
         if not node.is_leader:
-            proposals = [batch for batch in proposals if not _is_leader_only(batch)]
+            proposals = _forwardable(proposals)
         if self._must_wait(node):
             self._enqueue(proposals)
             return False
-        if queue or (len(proposals) > 1 and sum([len(batch.data) for batch in proposals]) > STEP_BYTES):
+        if queue or (len(proposals) > 1 and _size_bytes(proposals) > STEP_BYTES):
             self._enqueue(proposals)
-            proposals = [batch for batch in queue.take(self._now()) if node.is_leader or not _is_leader_only(batch)]
-        backlog_bytes = self._delivery.backlog_bytes
-        if node.is_leader and backlog_bytes > MAX_BACKLOG_BYTES:
-            parts = list(split(proposals, lambda record: backlog_bytes < 2 * MAX_BACKLOG_BYTES and _is_release(record)))
-            self._reject([part for passes, part in parts if not passes], errors.REQUEST_TOO_MANY_REQUESTS)
-            proposals = [part for passes, part in parts if passes]
+            step = queue.take(self._now())
+            proposals = step if node.is_leader else _forwardable(step)
+        if node.is_leader and self._delivery.backlog_bytes > MAX_BACKLOG_BYTES:
+            proposals = self._reject_for_backlog(proposals)
         if not proposals:
             return False
         data = [batch.data for batch in proposals]
@@ -122,14 +120,23 @@ class Proposer:
             if entries is not None:
                 self._commit_single_member(node, entries, proposals, may_speculate=may_speculate)
                 return not queue.queued_bytes
-        if (
-            node.is_leader
-            # In a cluster, propose once despite a full disk: if the followers commit it, one of them should lead.
-            and (self._writer.is_blocked or node.is_singleton())
-            and not self._writer.has_space_for(sum(map(len, data)) + ENTRY_OVERHEAD_BYTES * len(data))
-        ):
+        self._propose_to_core(node, proposals, data)
+        return False
+
+    def _reject_for_backlog(self, proposals: list[QueuedBatch]) -> list[QueuedBatch]:
+        """Rejects requests because apply is far behind. Returns the releases, which pass up to twice the limit."""
+        admits_releases = self._delivery.backlog_bytes < 2 * MAX_BACKLOG_BYTES
+        parts = list(split(proposals, lambda record: admits_releases and _is_release(record)))
+        self._reject([part for passes, part in parts if not passes], errors.REQUEST_TOO_MANY_REQUESTS)
+        return [part for passes, part in parts if passes]
+
+    def _propose_to_core(self, node: RawNode, proposals: list[QueuedBatch], data: list[bytes]) -> None:
+        """Appends or forwards the batches, unless the WAL's disk is full. Queues them if the core drops them."""
+        # In a cluster, propose once despite a full disk: if the followers commit it, one of them should lead.
+        needs_space = node.is_leader and (self._writer.is_blocked or node.is_singleton())
+        if needs_space and not self._writer.has_space_for(sum(map(len, data)) + ENTRY_OVERHEAD_BYTES * len(data)):
             self._reject(proposals, errors.NO_SPACE)
-            return False
+            return
         try:
             node.propose(*pack_into_entries(data))
         except ProposalDropped:
@@ -137,7 +144,6 @@ class Proposer:
         else:
             if node.is_leader:
                 self._batching.on_proposed(node.last_index, proposals)
-        return False
 
     def _commit_single_member(
         self, node: RawNode, entries: list[Entry], proposed: Sequence[QueuedBatch], *, may_speculate: bool
@@ -175,6 +181,14 @@ class Proposer:
 def _is_release(record: bytes) -> bool:
     _, op, _, user_bytes = RECORD.unpack_from(record)
     return is_release_op(op, record[RECORD.size + user_bytes :])
+
+
+def _size_bytes(proposals: list[QueuedBatch]) -> int:
+    return sum([len(batch.data) for batch in proposals])
+
+
+def _forwardable(proposals: list[QueuedBatch]) -> list[QueuedBatch]:
+    return [batch for batch in proposals if not _is_leader_only(batch)]
 
 
 def _is_leader_only(batch: QueuedBatch) -> bool:

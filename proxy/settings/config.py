@@ -137,21 +137,39 @@ class ProxyConfig:
 
 def check_config(config: ProxyConfig) -> None:
     """Raises StartFailed."""
+    _check_resolver(config)
+    if not config.endpoints and not config.discovery_srv:
+        raise StartFailed("etcdclient: no available endpoints")
+    if not config.listen_addr.startswith("unix:"):
+        _check_tcp_address(config.listen_addr)
+    _check_transport(config)
+    _check_namespace_flags(config)
+    _check_keyspace_flags(config)
+    if (config.cors or config.host_whitelist) and not config.enable_console:
+        raise StartFailed("--cors and --host-whitelist concern the JSON API, which --enable-console=false disables")
+    _check_periods(config)
+    _check_workers(config)
+
+
+def _check_resolver(config: ProxyConfig) -> None:
     if config.resolver_prefix and config.resolver_ttl_s < 1:
         raise StartFailed(f"invalid resolver-ttl {config.resolver_ttl_s}")
     if not config.resolver_prefix and config.resolver_ttl_s > 0:
         raise StartFailed('invalid resolver-prefix ""')
     if config.resolver_prefix and not config.advertise_client_url:
         raise StartFailed('invalid advertise-client-url ""')
-    if not config.endpoints and not config.discovery_srv:
-        raise StartFailed("etcdclient: no available endpoints")
-    if not config.listen_addr.startswith("unix:"):
-        parts = split_host_port(config.listen_addr)
-        if parts is None:
-            raise StartFailed(f"listen tcp: address {config.listen_addr}: missing port in address")
-        port = parts[1]
-        if not (port.isascii() and port.isdigit()) or len(port) > 5 or int(port) > 65535:
-            raise StartFailed(f"listen tcp: address {port}: invalid port")
+
+
+def _check_tcp_address(address: str) -> None:
+    parts = split_host_port(address)
+    if parts is None:
+        raise StartFailed(f"listen tcp: address {address}: missing port in address")
+    port = parts[1]
+    if not (port.isascii() and port.isdigit()) or len(port) > 5 or int(port) > 65535:
+        raise StartFailed(f"listen tcp: address {port}: invalid port")
+
+
+def _check_transport(config: ProxyConfig) -> None:
     tls = config.upstream_tls
     if bool(tls.cert_file) != bool(tls.key_file):
         raise StartFailed(f"KeyFile and CertFile must both be present[key: {tls.key_file}, cert: {tls.cert_file}]")
@@ -162,6 +180,9 @@ def check_config(config: ProxyConfig) -> None:
         )
     if config.auto_tls and config.self_signed_cert_validity_years == 0:
         raise StartFailed("selfSignedCertValidity is invalid,it should be greater than 0")
+
+
+def _check_namespace_flags(config: ProxyConfig) -> None:
     if config.namespace and config.namespaces_file:
         raise StartFailed("--namespace and --namespaces-file cannot be used together")
     if config.namespaces_file and not config.advertise_client_url:
@@ -169,15 +190,18 @@ def check_config(config: ProxyConfig) -> None:
         raise StartFailed('invalid advertise-client-url "" with --namespaces-file')
     if config.leasing_prefix and config.namespaces_file:
         raise StartFailed("--experimental-leasing-prefix and --namespaces-file cannot be used together")
-    _check_keyspace_flags(config)
-    if (config.cors or config.host_whitelist) and not config.enable_console:
-        raise StartFailed("--cors and --host-whitelist concern the JSON API, which --enable-console=false disables")
+
+
+def _check_periods(config: ProxyConfig) -> None:
     if config.drain_period_s < 0:
         raise StartFailed("--drain-period must not be negative")
     if config.shed_after_s != 0 and config.shed_after_s < 2:
         raise StartFailed("--shed-after must be 0 or at least 2s")
     if config.max_connection_age_s != 0 and config.max_connection_age_s < 1:
         raise StartFailed("--max-connection-age must be 0 or at least 1s")
+
+
+def _check_workers(config: ProxyConfig) -> None:
     if config.workers < 1:
         raise StartFailed(f"invalid workers {config.workers}")
     if config.workers > 1 and (_has_port_zero(config.listen_addr) or config.listen_addr.startswith("unix:")):

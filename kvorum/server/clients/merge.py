@@ -80,9 +80,7 @@ def merge(query: ClientQuery, by_member: Mapping[str, ClientList | str]) -> dict
         return rank(query.order, *load, client.lag, client.watches, client.leases, client.certificate_expires_s)
 
     clients = sorted((client for item in lists for client in item.clients), key=rank_of, reverse=True)
-    errors = [(f"member {name}", error) for name, error in by_member.items() if isinstance(error, str)]
-    errors += [(f"member {front.name}", front.error) for front in fronts if front.error]
-    errors += [(f"proxy {worker.name} at {worker.address}", worker.error) for worker in workers if worker.error]
+    errors = _server_errors(by_member, fronts, workers)
     matches = sum(process.matches for process in processes)
     if query.only_old_ca and not all(client.has_old_ca for client in clients):
         earlier = {client.server for client in clients if not client.has_old_ca}
@@ -93,10 +91,24 @@ def merge(query: ClientQuery, by_member: Mapping[str, ClientList | str]) -> dict
     return {
         "clients": [_client_json(client, query.details) for client in clients[: query.limit]],
         "matches": matches,
-        "connections": sum(process.connections for process in (*fronts, *workers) if not process.error),
+        "connections": _connections([*fronts, *workers]),
         "proxies": proxies,
         "unreachable": [{"server": server, "error": error} for server, error in dict(errors).items()],
     }
+
+
+def _server_errors(
+    by_member: Mapping[str, ClientList | str], fronts: Iterable[ServerProcess], workers: Iterable[ServerProcess]
+) -> list[tuple[str, str]]:
+    """The label and error of each member, front and proxy worker that has not listed its clients."""
+    errors = [(f"member {name}", error) for name, error in by_member.items() if isinstance(error, str)]
+    errors += [(f"member {front.name}", front.error) for front in fronts if front.error]
+    errors += [(f"proxy {worker.name} at {worker.address}", worker.error) for worker in workers if worker.error]
+    return errors
+
+
+def _connections(processes: Iterable[ServerProcess]) -> int:
+    return sum(process.connections for process in processes if not process.error)
 
 
 def _newest_workers(processes: Iterable[ServerProcess]) -> list[ServerProcess]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from heapq import nlargest
 from math import inf
 from typing import Final
@@ -96,28 +96,45 @@ def _conditions(keyspaces: Collection[NamedKeyspace]) -> dict[str, list[str]]:
     """The sorted names of the keyspaces that need an operator's attention, by condition."""
     entries = [keyspace.replica.entry for keyspace in keyspaces]
     inactive = [entry for entry in entries if entry.state != CatalogEntry.ACTIVE and not entry.progress.source_moved]
-    replicas = [entry for entry in inactive if entry.state == CatalogEntry.REPLICA]
-    in_use = {entry.name for entry in entries if entry.state != CatalogEntry.RETIRED}
-    retired = [entry for entry in inactive if entry.name not in in_use]
+    retired = _without_successor(inactive, entries)
     explained = {entry.name for entry in entries if not has_unknown_cause(entry)}
-    full = (keyspace.replica.entry for keyspace in keyspaces if _is_full(keyspace))
-    found = {
+    full = (keyspace.replica.entry for keyspace in filter(_is_full, keyspaces))
+    found: dict[str, Iterable[CatalogEntry]] = {
         "restored": awaiting_promotion(entries),
         "retired": [entry for entry in retired if entry.name not in explained],
         "frozen": [entry for entry in entries if entry.state == CatalogEntry.FROZEN],
         "no_space": [entry for entry in full if entry.state != CatalogEntry.RETIRED],
-        "no_retention": [
-            entry
-            for entry in entries
-            if entry.state == CatalogEntry.ACTIVE
-            and not (entry.settings.retention_seconds or entry.settings.retention_revisions)
-        ],
-        "replica_stopped": [entry for entry in replicas if entry.progress.error]
-        + [entry for entry in retired if state_before_restore(entry) == CatalogEntry.REPLICA],
-        "incomplete": [entry for entry in inactive if entry.state == CatalogEntry.IMPORTING]
-        + [entry for entry in replicas if not (entry.progress.caught_up_ms or entry.progress.shared_caught_up_ms)],
+        "no_retention": filter(_lacks_retention, entries),
+        "replica_stopped": [*filter(_is_failed_replica, inactive), *filter(_was_replica_before_restore, retired)],
+        "incomplete": filter(_is_incomplete, inactive),
     }
     return {kind: sorted({entry.name for entry in matches}) for kind, matches in found.items()}
+
+
+def _without_successor(inactive: list[CatalogEntry], entries: list[CatalogEntry]) -> list[CatalogEntry]:
+    """Returns the inactive copies whose name has only retired ones."""
+    in_use = {entry.name for entry in entries if entry.state != CatalogEntry.RETIRED}
+    return [entry for entry in inactive if entry.name not in in_use]
+
+
+def _lacks_retention(entry: CatalogEntry) -> bool:
+    settings = entry.settings
+    return entry.state == CatalogEntry.ACTIVE and not (settings.retention_seconds or settings.retention_revisions)
+
+
+def _is_failed_replica(entry: CatalogEntry) -> bool:
+    return entry.state == CatalogEntry.REPLICA and bool(entry.progress.error)
+
+
+def _was_replica_before_restore(entry: CatalogEntry) -> bool:
+    return state_before_restore(entry) == CatalogEntry.REPLICA
+
+
+def _is_incomplete(entry: CatalogEntry) -> bool:
+    """Returns whether this is an unfinished import, or a replica that has never caught up."""
+    if entry.state == CatalogEntry.REPLICA:
+        return not (entry.progress.caught_up_ms or entry.progress.shared_caught_up_ms)
+    return entry.state == CatalogEntry.IMPORTING
 
 
 def _fullness(keyspace: NamedKeyspace) -> tuple[bool, float]:

@@ -64,6 +64,34 @@ def memory_of(changes: list[Change], *, with_prev: bool) -> int:
     return sum([CHANGE_BYTES + len(kv) + (size_of(prev) if prev else 0) for _, _, kv, prev in changes])
 
 
+class _PreviousValues:
+    """Finds the stored row that each change of a slice has replaced. It gets the changes in order."""
+
+    __slots__ = ("_before_revision", "_compacted_revision", "_in_revision", "versions")
+
+    def __init__(self, database: Database, from_revision: int, compacted_revision: int) -> None:
+        self.versions = PastVersions(database, max(from_revision - 1, 0))
+        self._compacted_revision = compacted_revision
+        # The rows of the keys that this slice has changed. None is a deleted key.
+        self._before_revision: dict[bytes, bytes | None] = {}
+        self._in_revision: dict[bytes, bytes | None] = {}
+
+    def end_revision(self) -> None:
+        self._before_revision.update(self._in_revision)
+        self._in_revision.clear()
+
+    def replace(self, key: bytes, kv: bytes, is_delete: bool, revision: int, put: LargePut | None) -> bytes | None:
+        """Records a change, and returns the key's row before that revision, unless it is absent or compacted."""
+        self._in_revision[key] = None if is_delete else kv
+        if revision <= self._compacted_revision:
+            return None
+        if key in self._before_revision:
+            return self._before_revision[key]
+        if put is not None and put[3][0] == POINTER:
+            return put[3]
+        return self.versions.stored(key) if put is None or put[3][0] else None
+
+
 def read_history(
     database: Database,
     from_revision: int,
@@ -91,30 +119,24 @@ def read_history(
         raise ApiError(errors.COMPACTED)
     events: list[Event] = []
     changes: list[Change] = []
-    # The state before the revision being read, of the keys seen in this slice: None is "not live".
-    seen: dict[bytes, bytes | None] = {}
-    seen_in_revision: dict[bytes, bytes | None] = {}
-    previous = PastVersions(database, max(from_revision - 1, 0))
+    previous = _PreviousValues(database, from_revision, compacted_revision)
     revision = 0
     rows = 0
     size_bytes = revision_at_bytes = 0
     puts: dict[int, LargePut] = {}
-    if max_rows <= STEP_ROWS and large_puts.first_from(from_revision):
-        scan = _scan_around(database, large_puts, from_revision, to_revision, puts)
-    else:
-        scan = database.scan(history_lower_bound(from_revision), history_lower_bound(to_revision + 1))
+    scan = _open_scan(database, large_puts, from_revision, to_revision, max_rows, puts)
     for row, kv in scan:
         main = main_revision_of(row)
         if main != revision:
             if changes:
-                events.append((revision, changes if revision != compacted_revision else _last_change_per_key(changes)))
+                events.append(_event(revision, changes, compacted_revision))
                 changes = []
             if rows >= max_rows or size_bytes >= max_bytes:
                 to_revision = revision
                 break
-            seen.update(seen_in_revision)
-            seen_in_revision.clear()
-            revision, revision_at_bytes = main, size_bytes
+            previous.end_revision()
+            revision = main
+            revision_at_bytes = size_bytes
         rows += 1
         if rows % STEP_ROWS == 0:
             yield
@@ -125,14 +147,7 @@ def read_history(
         is_delete = len(row) == TOMBSTONE_ROW_BYTES
         before = None
         if want_prev:
-            if main > compacted_revision:
-                if key in seen:
-                    before = seen[key]
-                elif put is not None and put[3][0] == POINTER:
-                    before = put[3]
-                elif put is None or put[3][0]:
-                    before = previous.stored(key)
-            seen_in_revision[key] = None if is_delete else kv
+            before = previous.replace(key, kv, is_delete, main, put)
             size_bytes += kv_size(before) if before else 0
         size_bytes += len(kv) if put is None else put[2]
         changes.append((is_delete, key, encode_deleted_key_value(key, main) if is_delete else kv, before))
@@ -140,16 +155,30 @@ def read_history(
             if revision == from_revision:
                 keys = yield from _bounds_of(changes, scan, revision)
                 return [(revision, keys)], revision
-            changes, to_revision = [], revision - 1
+            changes = []
+            to_revision = revision - 1
             break
     else:
         if rows >= STEP_ROWS:  # a compaction may have deleted the following rows meanwhile
             to_revision = revision
     if changes:
-        events.append((revision, changes if revision != compacted_revision else _last_change_per_key(changes)))
+        events.append(_event(revision, changes, compacted_revision))
     if (want_prev or puts) and not want_pointers:
-        yield from load_values(events, previous.view)
+        yield from load_values(events, previous.versions.view)
     return events, to_revision
+
+
+def _event(revision: int, changes: list[Change], compacted_revision: int) -> Event:
+    return revision, changes if revision != compacted_revision else _last_change_per_key(changes)
+
+
+def _open_scan(
+    database: Database, large_puts: LargePuts, first: int, last: int, max_rows: int, puts: dict[int, LargePut]
+) -> Iterator[tuple[bytes, bytes]]:
+    """The history rows of [first, last]. A slice of one step need not read the known large puts."""
+    if max_rows <= STEP_ROWS and large_puts.first_from(first):
+        return _scan_around(database, large_puts, first, last, puts)
+    return database.scan(history_lower_bound(first), history_lower_bound(last + 1))
 
 
 def _scan_around(

@@ -141,17 +141,7 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
     if fields is None:
         head.rejection = Rejection(Code.RESOURCE_EXHAUSTED, "grpc: received header list larger than max")
         return head
-    pseudo: dict[bytes, bytes] = {}
-    regular: list[hpack.Field] = []
-    for name, value in fields:
-        if name.startswith(b":"):
-            if regular or name not in _PSEUDO or name in pseudo or _find_bad_value_octet(value):
-                head.malformed = True
-            pseudo[name] = value
-        else:
-            if not _is_valid_field(name, value):
-                head.malformed = True
-            regular.append((name, value))
+    pseudo, regular = _split_fields(head, fields)
     if not pseudo:
         head.trailers = not head.malformed
         return head
@@ -178,17 +168,38 @@ def parse_request(fields: list[hpack.Field] | None, routes: Callable[[str], obje
             regular.append((b"host", authority))
         head.http = HttpRequest(pseudo[b":method"], path, tuple(regular))
     if head.rejection is None:
-        try:
-            head.metadata = codec.decode_metadata([field for field in regular if field[0] not in _TRANSPORT])
-        except ValueError as error:
-            head.rejection = Rejection(Code.INTERNAL, f"malformed binary metadata in header {str(error)!r}", 400)
-    if head.rejection is None:
-        route = routes(head.path)
-        if isinstance(route, Rejection):
-            head.rejection = route
-        else:
-            head.route = route
+        _route(head, regular, routes)
     return head
+
+
+def _split_fields(head: Head, fields: list[hpack.Field]) -> tuple[dict[bytes, bytes], list[hpack.Field]]:
+    """Returns the pseudo-headers and the regular fields. An invalid one makes the head `malformed`."""
+    pseudo: dict[bytes, bytes] = {}
+    regular: list[hpack.Field] = []
+    for name, value in fields:
+        if name.startswith(b":"):
+            if regular or name not in _PSEUDO or name in pseudo or _find_bad_value_octet(value):
+                head.malformed = True
+            pseudo[name] = value
+        else:
+            if not _is_valid_field(name, value):
+                head.malformed = True
+            regular.append((name, value))
+    return pseudo, regular
+
+
+def _route(head: Head, regular: list[hpack.Field], routes: Callable[[str], object]) -> None:
+    """Sets the metadata and route of a gRPC request, or its rejection."""
+    try:
+        head.metadata = codec.decode_metadata([field for field in regular if field[0] not in _TRANSPORT])
+    except ValueError as error:
+        head.rejection = Rejection(Code.INTERNAL, f"malformed binary metadata in header {str(error)!r}", 400)
+        return
+    route = routes(head.path)
+    if isinstance(route, Rejection):
+        head.rejection = route
+    else:
+        head.route = route
 
 
 def _check_grpc(head: Head, method: bytes, values: dict[bytes, bytes]) -> Rejection | None:

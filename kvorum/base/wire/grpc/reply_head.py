@@ -79,6 +79,20 @@ def parse_reply(fields: list[hpack.Field] | None) -> ReplyHead:
     head.is_valid_headers = head.is_valid_trailers = False
     if fields is None:
         return head
+    regular = _read_http_status(head, fields)
+    _read_grpc_fields(head, regular)
+    try:
+        head.metadata = codec.decode_metadata([field for field in regular if field[0] not in _TRANSPORT])
+    except ValueError:
+        head.malformed = True
+    is_grpc = head.http_status == 200 and head.content_type.startswith(codec.CONTENT_TYPE)
+    head.is_valid_headers = is_grpc and head.unknown_encoding is None and not head.malformed
+    head.is_valid_trailers = head.http_status is None and not head.malformed
+    return head
+
+
+def _read_http_status(head: ReplyHead, fields: list[hpack.Field]) -> list[hpack.Field]:
+    """Sets `http_status` or `malformed`, and returns the regular fields."""
     regular: list[hpack.Field] = []
     for name, value in fields:
         if name == b":status" and not regular and head.http_status is None and len(value) == 3 and value.isdigit():
@@ -87,6 +101,11 @@ def parse_reply(fields: list[hpack.Field] | None) -> ReplyHead:
             head.malformed = True
         else:
             regular.append((name, value))
+    return regular
+
+
+def _read_grpc_fields(head: ReplyHead, regular: list[hpack.Field]) -> None:
+    """Sets the status, its text, the content type and the encoding."""
     for name, value in regular:
         if name == b"grpc-status":
             head.status = int(value) if value.isdigit() and len(value) < 10 else Code.UNKNOWN
@@ -98,14 +117,6 @@ def parse_reply(fields: list[hpack.Field] | None) -> ReplyHead:
             head.gzip = value == b"gzip"
             if not head.gzip:
                 head.unknown_encoding = value.decode("utf-8", "backslashreplace")
-    try:
-        head.metadata = codec.decode_metadata([field for field in regular if field[0] not in _TRANSPORT])
-    except ValueError:
-        head.malformed = True
-    is_grpc = head.http_status == 200 and head.content_type.startswith(codec.CONTENT_TYPE)
-    head.is_valid_headers = is_grpc and head.unknown_encoding is None and not head.malformed
-    head.is_valid_trailers = head.http_status is None and not head.malformed
-    return head
 
 
 def code_of_http(http_status: int) -> Code:

@@ -76,14 +76,8 @@ def issue(invocation: Invocation) -> None:
     if is_list and hosts:
         raise CommandFailed("--host is for one proxy, so it takes one NAME", EXIT_BAD_ARGUMENTS)
     reject_keyspace(flags, "only --tenant confines a certificate to a keyspace")
-    validity_s = parse_period_s(flags, "validity")
-    spread_s = parse_period_s(flags, "spread") if "spread" in flags.changed else 0
-    if spread_s >= validity_s:
-        raise CommandFailed("--spread must be shorter than --validity", EXIT_BAD_ARGUMENTS)
-    arguments = dict.fromkeys(flags.arguments[1:])
-    lines = [name for name in names if name not in arguments]
-    for warning in (*value_warnings(flags), *name_warnings(arguments), *name_warnings(lines, are_lines=True)):
-        print(warning, file=sys.stderr)
+    validity_s, spread_s = _validity_and_spread_s(flags)
+    _print_warnings(flags, names)
     endpoints = flags["endpoints"] if "endpoints" in flags.changed else ()
     out = Path(flags["out"]).resolve()
     targets = {name: IssuedFiles.at(out / name if is_list else out, name) for name in names}
@@ -114,17 +108,47 @@ def issue(invocation: Invocation) -> None:
             expiries.append(f"{pair.certificate.not_valid_after_utc:%Y-%m-%d %H:%M}")
     until = " to ".join(dict.fromkeys((min(expiries), max(expiries))))
     if is_list:
-        print(f"Issued {len(names)} certificates, each in {out / 'NAME'}, valid until {until} UTC.")
-        if copies:
-            print(f"{len(copies)} previous certificates are not revoked. Their copies are named NAME.pem.SERIAL.")
+        _report_list(len(names), out, until, copies)
     else:
-        print(f"Issued {files.certificate}, valid until {until} UTC.")
-        if copies:
-            print(f"The previous certificate is not revoked. To revoke it, use its copy {copies[0]}.")
-        _print_usage(files, flags)
-    if flags["tenant"] and not endpoints:
+        _report_certificate(files, flags, until, copies)
+    if not endpoints:
+        _print_endpoint_advice(flags)
+
+
+def _validity_and_spread_s(flags: ParsedFlags) -> tuple[float, float]:
+    validity_s = parse_period_s(flags, "validity")
+    spread_s = parse_period_s(flags, "spread") if "spread" in flags.changed else 0
+    if spread_s >= validity_s:
+        raise CommandFailed("--spread must be shorter than --validity", EXIT_BAD_ARGUMENTS)
+    return validity_s, spread_s
+
+
+def _print_warnings(flags: ParsedFlags, names: Sequence[str]) -> None:
+    """Warns of likely typing mistakes in the flags and names."""
+    arguments = dict.fromkeys(flags.arguments[1:])
+    lines = [name for name in names if name not in arguments]
+    for warning in (*value_warnings(flags), *name_warnings(arguments), *name_warnings(lines, are_lines=True)):
+        print(warning, file=sys.stderr)
+
+
+def _report_list(count: int, out: Path, until: str, copies: Sequence[Path]) -> None:
+    print(f"Issued {count} certificates, each in {out / 'NAME'}, valid until {until} UTC.")
+    if copies:
+        print(f"{len(copies)} previous certificates are not revoked. Their copies are named NAME.pem.SERIAL.")
+
+
+def _report_certificate(files: "IssuedFiles", flags: ParsedFlags, until: str, copies: Sequence[Path]) -> None:
+    print(f"Issued {files.certificate}, valid until {until} UTC.")
+    if copies:
+        print(f"The previous certificate is not revoked. To revoke it, use its copy {copies[0]}.")
+    _print_usage(files, flags)
+
+
+def _print_endpoint_advice(flags: ParsedFlags) -> None:
+    """Explains how a client gets the endpoints that its file `env` lacks. A proxy needs none."""
+    if flags["tenant"]:
         print("No proxy reports to the cluster yet, so also set ETCDCTL_ENDPOINTS to the proxies.")
-    elif not (endpoints or hosts or flags["no-common-name"]):
+    elif not (flags["host"] or flags["no-common-name"]):
         print("The file env names no endpoints: set ETCDCTL_ENDPOINTS too, or issue with --endpoints.")
 
 

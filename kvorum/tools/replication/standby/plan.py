@@ -154,28 +154,20 @@ def classify_replica(
     entry: CatalogEntry, error: str, source: SourceCluster, at_source: Sequence[Description], *, may_reseed: bool
 ) -> ReplicaClass:
     """Returns the class of one replica or unfinished import. `error` is the reason why it has stopped following."""
-    progress, origin = entry.progress, _find_origin(at_source)
-    followed = next((copy.entry for copy in at_source if copy.entry.id == progress.source_id), None)
+    progress = entry.progress
+    origin = _find_origin(at_source)
+    followed = _find_copy(at_source, progress.source_id)
     is_from_source = _is_from(source, entry)
     followed_is_missing = is_from_source and progress.source_id != 0 and followed is None
     has_origin_lineage = origin is not None and entry.lineage == origin.entry.lineage
-    # After any error but a compaction, the replica may hold the only copy of writes that the source has lost.
-    may_hold_lost_writes = bool(error) and not SourceCompacted.is_cause_of(error)
-    if origin is not None and has_origin_lineage and progress.source_moved:
-        # The keyspace has returned from another cluster, which may have lost writes too.
-        may_hold_lost_writes = may_hold_lost_writes or not _is_same_history(entry, origin, source)
+    may_hold_lost_writes = _may_hold_lost_writes(entry, error, source, origin)
 
     if followed_is_missing and not may_hold_lost_writes and source.continues(progress):
         return ReplicaClass.SOURCE_REPLACED if has_origin_lineage else ReplicaClass.SOURCE_DELETED
     if entry.state == CatalogEntry.IMPORTING:
         return ReplicaClass.IMPORTING
     if origin is None:
-        if followed_is_missing and not error and not progress.source_moved:
-            return ReplicaClass.SOURCE_LOST
-        moved_elsewhere = followed is not None and has_moved_away(followed) and followed.attempt.target_id != entry.id
-        if is_from_source and moved_elsewhere and not progress.source_moved:
-            return ReplicaClass.SOURCE_MOVED
-        return ReplicaClass.FAILED_WITHOUT_ORIGIN if is_from_source and error else ReplicaClass.IDLE
+        return _classify_without_origin(entry, error, followed) if is_from_source else ReplicaClass.IDLE
     if has_origin_lineage and not error:
         return ReplicaClass.USABLE
     if may_reseed and (is_from_source or has_origin_lineage):
@@ -183,6 +175,30 @@ def classify_replica(
     if is_from_source and not may_hold_lost_writes and _is_same_history(entry, origin, source):
         return ReplicaClass.OUTDATED
     return ReplicaClass.DIVERGED if has_origin_lineage or followed_is_missing else ReplicaClass.UNRELATED
+
+
+def _find_copy(at_source: Sequence[Description], copy_id: int) -> CatalogEntry | None:
+    return next((copy.entry for copy in at_source if copy.entry.id == copy_id), None)
+
+
+def _may_hold_lost_writes(entry: CatalogEntry, error: str, source: SourceCluster, origin: Description | None) -> bool:
+    """Returns whether the replica may hold the only copy of writes that the source has lost."""
+    if error and not SourceCompacted.is_cause_of(error):
+        return True
+    if origin is None or entry.lineage != origin.entry.lineage or not entry.progress.source_moved:
+        return False
+    # The keyspace has returned from another cluster, which may have lost writes too.
+    return not _is_same_history(entry, origin, source)
+
+
+def _classify_without_origin(entry: CatalogEntry, error: str, followed: CatalogEntry | None) -> ReplicaClass:
+    """Classifies a replica from this source, which no longer serves the keyspace. `followed` is its copy there."""
+    if not entry.progress.source_moved:
+        if followed is None and entry.progress.source_id != 0 and not error:
+            return ReplicaClass.SOURCE_LOST
+        if followed is not None and has_moved_away(followed) and followed.attempt.target_id != entry.id:
+            return ReplicaClass.SOURCE_MOVED
+    return ReplicaClass.FAILED_WITHOUT_ORIGIN if error else ReplicaClass.IDLE
 
 
 def plan_actions(source: SourceCluster, origin: Description | None, replicas: Sequence[ClassifiedReplica]) -> Plan:
