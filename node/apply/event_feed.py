@@ -408,29 +408,41 @@ class EventFeed:
                 raise
             yield [encode_history(request.request_id, request.start, oldest, compacted, None, request.want_prev)]
         else:
-            if revisions and type(keys := revisions[0][1]) is Oversized:
-                yield [encode_oversized(request.start, keys, request.request_id)]
-                return
-            large = {
-                revision: _split(changes)
-                for revision, changes in revisions
-                if (len(changes) > 1 or not request.may_encode) and _is_large(changes, True)
-            }
-            if request.may_encode and not large:
-                changes = [change for _, changes in revisions for change in changes]
-                events = events or b"".join([encode_event_field(change, True) for change in changes])
-                yield encode_history_for_clients(
-                    request.request_id, request.start, last_revision, compacted, len(changes), events
-                )
-                return
-            revisions = [(revision, [] if revision in large else changes) for revision, changes in revisions]
-            for revision, chunks in large.items():
-                while chunks:
-                    part = encode_part(revision, _take_part(chunks, True), request.want_prev, is_history=True)
-                    self._items.append(part)
-                    yield None
-            yield [
-                encode_history(
-                    request.request_id, request.start, last_revision, compacted, revisions, request.want_prev
-                )
-            ]
+            yield from self._encode_history_slice(request, revisions, last_revision, compacted, events)
+
+    def _encode_history_slice(
+        self,
+        request: HistoryRequest,
+        revisions: list[Event],
+        last_revision: int,
+        compacted: int,
+        events: bytes | References | None,
+    ) -> Iterator[list[bytes] | None]:
+        """Yields None after it has queued a part of a large revision, and finally the response.
+
+        `events` are the references to the slice's events, if the front is to read their values.
+        """
+        if revisions and type(keys := revisions[0][1]) is Oversized:
+            yield [encode_oversized(request.start, keys, request.request_id)]
+            return
+        large = {
+            revision: _split(changes)
+            for revision, changes in revisions
+            if (len(changes) > 1 or not request.may_encode) and _is_large(changes, True)
+        }
+        if request.may_encode and not large:
+            changes = [change for _, changes in revisions for change in changes]
+            events = events or b"".join([encode_event_field(change, True) for change in changes])
+            yield encode_history_for_clients(
+                request.request_id, request.start, last_revision, compacted, len(changes), events
+            )
+            return
+        revisions = [(revision, [] if revision in large else changes) for revision, changes in revisions]
+        for revision, chunks in large.items():
+            while chunks:
+                part = encode_part(revision, _take_part(chunks, True), request.want_prev, is_history=True)
+                self._items.append(part)
+                yield None
+        yield [
+            encode_history(request.request_id, request.start, last_revision, compacted, revisions, request.want_prev)
+        ]

@@ -67,7 +67,6 @@ class HttpRoutes:
             return
         request = Request(exchange)
         path = request.raw_path
-        keyspaces = self._keyspaces if self._keyspaces.is_used else None
         if self._profiles is not None and f"{path}/".startswith("/debug/pprof/"):
             self._profiles.serve(request, partial(self._authorize_profile, is_client_port))
         elif path not in ("/metrics", "/health", "/proxy/metrics", "/proxy/health", "/version"):
@@ -76,24 +75,37 @@ class HttpRoutes:
             request.text(405, "Method Not Allowed\n", (b"Allow", b"GET"))
         elif path == "/version":
             exchange.respond(200, (JSON,), VERSIONS)
-        elif self.is_draining and path.endswith("/health"):
-            _send_health(exchange, "the proxy is draining")
-        elif not self._workers.all_ready and path.endswith("/health"):
-            self._spawn(self._check_once_ready(exchange, is_client_port))
-        elif keyspaces is not None and keyspaces.is_serving and path.endswith("/health"):
-            _send_health(exchange, None)  # a load balancer must not drop every proxy because one cluster is down
-        elif keyspaces is not None and is_client_port and path.endswith("/metrics"):
-            request.text(403, "with keyspace tenants, metrics are served only at --metrics-addr\n")
-        elif keyspaces is not None and path.endswith("/metrics") and keyspaces.catalog.is_tenant(exchange):
-            request.text(403, "metrics are not served to a tenant's certificate\n")
-        elif keyspaces is not None and path.endswith("/metrics") and keyspaces.catalog.is_revoked_or_agent(exchange):
-            request.text(403, "metrics are not served to a revoked name or a certificate from --agent-ca-file\n")
         elif path.endswith("/health"):
-            self._spawn(self._check_health(exchange, with_watch=path == "/proxy/health"))
+            self._serve_health(exchange, path, is_client_port)
+        elif denial := self._metrics_denial(exchange, is_client_port):
+            request.text(403, denial)
         elif path == "/proxy/metrics":
             self._spawn(self._send_own_metrics(exchange))
         else:
             self._spawn(self._send_member_metrics(exchange))
+
+    def _serve_health(self, exchange: Exchange, path: str, is_client_port: bool) -> None:
+        if self.is_draining:
+            _send_health(exchange, "the proxy is draining")
+        elif not self._workers.all_ready:
+            self._spawn(self._check_once_ready(exchange, is_client_port))
+        elif self._keyspaces.is_used and self._keyspaces.is_serving:
+            _send_health(exchange, None)  # a load balancer must not drop every proxy because one cluster is down
+        else:
+            self._spawn(self._check_health(exchange, with_watch=path == "/proxy/health"))
+
+    def _metrics_denial(self, exchange: Exchange, is_client_port: bool) -> str:
+        """Returns the reason why this client may not read the metrics, or an empty string."""
+        keyspaces = self._keyspaces
+        if not keyspaces.is_used:
+            return ""
+        if is_client_port:
+            return "with keyspace tenants, metrics are served only at --metrics-addr\n"
+        if keyspaces.catalog.is_tenant(exchange):
+            return "metrics are not served to a tenant's certificate\n"
+        if keyspaces.catalog.is_revoked_or_agent(exchange):
+            return "metrics are not served to a revoked name or a certificate from --agent-ca-file\n"
+        return ""
 
     async def _check_health(self, exchange: Exchange, *, with_watch: bool) -> None:
         _send_health(exchange, await health.check(OwnCore(self._upstream, None), with_watch=with_watch))

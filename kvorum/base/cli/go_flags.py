@@ -24,20 +24,11 @@ def parse_command_line(root: Command, words: Sequence[str], aliases: Mapping[str
         word, command = rest.pop(), path[-1]
         is_flag = before_dashes is None and word.startswith("-") and word != "-"
         name, separator, value = word.removeprefix("-").removeprefix("-").partition("=")
-        flag = next(
-            (
-                candidate
-                for candidate in command.flags
-                if name and aliases.get(name, name) in (candidate.name, candidate.short)
-            ),
-            None,
-        )
+        flag = _find_flag(command, aliases.get(name, name)) if name else None
         if is_flag and word == "--":
             before_dashes = None if command.commands else len(arguments)
         elif is_flag and flag is not None:
-            if not separator and flag.kind != BOOL and not rest:
-                raise BadFlag(f"flag needs an argument: -{name}")
-            values.append((name, flag, value if separator else "true" if flag.kind == BOOL else rest.pop()))
+            values.append((name, flag, value if separator else _take_value(name, flag, rest)))
         elif is_flag and not arguments:
             if name not in _HELP:
                 raise BadFlag(f"flag provided but not defined: -{name}")
@@ -46,16 +37,38 @@ def parse_command_line(root: Command, words: Sequence[str], aliases: Mapping[str
             arguments.append(word)
         elif word in _HELP:
             wants_help = True
-        elif matches := [candidate for candidate in command.commands if candidate.name == word]:
-            path = (*path, matches[0])
         else:
-            raise UnknownCommand(word)
+            path = (*path, _find_subcommand(command, word))
     parsed = ParsedFlags(flags_of(path))
     parsed.arguments, parsed.args_before_dashes = arguments, before_dashes
     for name, flag, value in values:
-        try:
-            parsed.set_value(flag, value)
-        except ValueError:
-            text = f"boolean value {quoted(value)} for" if flag.kind == BOOL else f"value {quoted(value)} for flag"
-            raise BadFlag(f"invalid {text} -{name}: parse error") from None
+        _set_value(parsed, name, flag, value)
     return Invocation(path, parsed), wants_help
+
+
+def _find_flag(command: Command, name: str) -> Flag | None:
+    return next((flag for flag in command.flags if name in (flag.name, flag.short)), None)
+
+
+def _find_subcommand(command: Command, name: str) -> Command:
+    for subcommand in command.commands:
+        if subcommand.name == name:
+            return subcommand
+    raise UnknownCommand(name)
+
+
+def _take_value(name: str, flag: Flag, rest: list[str]) -> str:
+    """Returns the value of a flag without `=`. `rest` has the remaining words in reverse order."""
+    if flag.kind == BOOL:
+        return "true"
+    if not rest:
+        raise BadFlag(f"flag needs an argument: -{name}")
+    return rest.pop()
+
+
+def _set_value(parsed: ParsedFlags, name: str, flag: Flag, value: str) -> None:
+    try:
+        parsed.set_value(flag, value)
+    except ValueError:
+        text = f"boolean value {quoted(value)} for" if flag.kind == BOOL else f"value {quoted(value)} for flag"
+        raise BadFlag(f"invalid {text} -{name}: parse error") from None

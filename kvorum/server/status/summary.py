@@ -251,26 +251,9 @@ class Cluster:
                 "only a certificate works without a quorum."
             )
             yield Problem("members_unknown", f"the members cannot be listed: {self._membership_error}", step)
-        names = {member.id: member.label for member in self._members}
-        full_disks = ", ".join(member.label for member in self._members if member.is_disk_full)
-        for member_id, alarm in sorted(self._newest.alarms):
-            step = _ALARM_STEPS.get(alarm, "Run `kvorumctl alarm disarm`.")
-            if alarm == "NOSPACE" and full_disks:
-                step = f"Free space on the full disk of {full_disks}. Then run `kvorumctl alarm disarm`."
-            subject = "the cluster" if member_id == "0" else names.get(member_id, member_id)
-            yield Problem("alarm", f"{subject} has a {alarm} alarm", step, member_id, alarm)
-        for member in self._members:
-            fault = self._fault(member)
-            if fault is None or (fault.kind == "cut_off" and not self._has_leader):
-                continue
-            # A joining member is expected to be absent or behind, and an operator's removal would bar its address.
-            is_joining = any(url in self._newest.repairs for url in member.peer_urls)
-            if not (is_joining and fault.kind in ("unreachable", "cut_off", "lag")):
-                yield fault
-        for url, repair_step in sorted(self._newest.repairs.items()):
-            step = "Wait. If this lasts longer than a snapshot transfer, check that it runs, and read its log."
-            doing = "discards its damaged data" if repair_step == "discarding" else "joins and catches up"
-            yield Problem("repair", f"the member at {url} {doing}", step)
+        yield from self._alarm_problems()
+        yield from self._member_faults()
+        yield from self._repair_problems()
         for member in self._responding:
             yield from self._member_warnings(member)
         if self._has_leader and not self._membership_error and not self._newest.repairs:
@@ -285,6 +268,32 @@ class Cluster:
         if len(releases := sorted({member.release for member in self._responding if member.release})) > 1:
             step = "Finish the rolling upgrade. New features wait until every member has them."
             yield Problem("mixed_releases", f"the members run different releases: {', '.join(releases)}", step)
+
+    def _alarm_problems(self) -> Iterator[Problem]:
+        names = {member.id: member.label for member in self._members}
+        full_disks = ", ".join(member.label for member in self._members if member.is_disk_full)
+        for member_id, alarm in sorted(self._newest.alarms):
+            step = _ALARM_STEPS.get(alarm, "Run `kvorumctl alarm disarm`.")
+            if alarm == "NOSPACE" and full_disks:
+                step = f"Free space on the full disk of {full_disks}. Then run `kvorumctl alarm disarm`."
+            subject = "the cluster" if member_id == "0" else names.get(member_id, member_id)
+            yield Problem("alarm", f"{subject} has a {alarm} alarm", step, member_id, alarm)
+
+    def _member_faults(self) -> Iterator[Problem]:
+        for member in self._members:
+            fault = self._fault(member)
+            if fault is None or (fault.kind == "cut_off" and not self._has_leader):
+                continue
+            # A joining member is expected to be absent or behind, and an operator's removal would bar its address.
+            is_joining = any(url in self._newest.repairs for url in member.peer_urls)
+            if not (is_joining and fault.kind in ("unreachable", "cut_off", "lag")):
+                yield fault
+
+    def _repair_problems(self) -> Iterator[Problem]:
+        for url, repair_step in sorted(self._newest.repairs.items()):
+            step = "Wait. If this lasts longer than a snapshot transfer, check that it runs, and read its log."
+            doing = "discards its damaged data" if repair_step == "discarding" else "joins and catches up"
+            yield Problem("repair", f"the member at {url} {doing}", step)
 
     def _membership_problems(self) -> Iterator[Problem]:
         """The signs of a replacement or a recovery that was left unfinished."""

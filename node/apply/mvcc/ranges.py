@@ -292,12 +292,7 @@ class RangeRead(SlicedRead):
             if sorter is not None and sorter.must_prune(self._max_held_bytes):
                 rows -= sorter.prune(rows)
                 continue
-            kvs: list[bytes] = []
-            if not self._chunk_rows:  # a hundred rows can be 150 MiB, so estimate from the first
-                kvs += islice(self._source, 1)
-                self._chunk_rows = (
-                    _rows_per_chunk(len(kvs[0]) if sorter is None else kv_size(kvs[0])) if kvs else _CHUNK_ROWS
-                )
+            kvs = [] if self._chunk_rows else self._read_first_row()
             chunk_rows = self._chunk_rows
             if chunk_rows > rows:
                 chunk_rows = rows
@@ -326,6 +321,15 @@ class RangeRead(SlicedRead):
             if chunk_bytes > _PIECE_BYTES or chunk_rows < _CHUNK_ROWS:
                 self._chunk_rows = _rows_per_chunk(chunk_bytes // chunk_rows)
         return False
+
+    def _read_first_row(self) -> list[bytes]:
+        """Returns the first row, if any, and sizes the chunks by it: a hundred rows can be 150 MiB."""
+        kvs = list(islice(self._source, 1))
+        if not kvs:
+            self._chunk_rows = _CHUNK_ROWS
+        else:
+            self._chunk_rows = _rows_per_chunk(len(kvs[0]) if self._sorter is None else kv_size(kvs[0]))
+        return kvs
 
     def _load_values(self, stored: list[bytes], view: HistoryView) -> bool:
         """Puts back the first chunk with a pointer, so that the source loads the values from there on. Returns False

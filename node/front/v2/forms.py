@@ -87,7 +87,13 @@ def parse_keys_request(method: str, key: bytes, form: Form, now_ns: int, max_val
         raise KeysError(INVALID_FORM, f"a value is limited to {max_value_bytes} bytes (--max-request-bytes)")
     if len(form) == (b"value" in form):  # most requests
         return tuple.__new__(Request, (_PLAIN_ACTIONS[method], path, flags, now_ns, 0, 0, b"", value)), 0
+    return _parse_options(method, path, flags, form, now_ns)
 
+
+def _parse_options(method: str, path: bytes, flags: int, form: Form, now_ns: int) -> tuple[Request, int]:
+    """Completes `parse_keys_request` for a form with other fields than `value`. It checks them in etcd's order."""
+    value = form.get(b"value", b"")
+    previous = form.get(b"prevValue", b"")
     previous_index, wait_index = (parse_number(form, name, INVALID_INDEX) for name in (b"prevIndex", b"waitIndex"))
     recursive, _, wait, is_dir, quorum, stream = (parse_bool(form, name) for name in _BOOLEAN_FIELDS)
     if wait and method != "GET":

@@ -92,20 +92,9 @@ def _is_denial(error: str) -> bool:
 
 def combine(endpoints: Sequence[Responses], login_error: str = "") -> Survey:
     """Matches the responses to the members by ID. Raises CommandFailed if they do not describe one cluster."""
-    direct = [endpoint for endpoint in endpoints if not endpoint.is_proxy]
-    if not direct:
-        raise CommandFailed("a proxy hides the members: pass their client URLs in --endpoints", EXIT_BAD_ARGUMENTS)
-    clusters = {each.status.header.cluster_id: each.url for each in direct if not isinstance(each.status, str)}
-    if len(clusters) > 1:
-        raise CommandFailed(f"{' and '.join(clusters.values())} belong to different clusters")
+    direct = _members_of_one_cluster(endpoints)
     found = [(endpoint, endpoint.facts()) for endpoint in direct]
-    missing = [
-        f"{MISSING_METRICS} {endpoint.url}, with its disk latency, repairs and certificates: {endpoint.samples}"
-        for endpoint, facts in found
-        if isinstance(endpoint.samples, str) and not facts.error
-    ]
-    if any(facts.release for _, facts in found) and not any(endpoint.report for endpoint in direct):
-        missing.append("the backup's age, which needs a login, and members with the console enabled")
+    missing = _missing_information(found)
     # A list that a quorum has confirmed is current. Without a quorum, the most advanced member has the best one.
     found.sort(key=lambda pair: (bool(pair[0].read_error), -pair[1].applied))
     listed = next((endpoint.members for endpoint, _ in found if not isinstance(endpoint.members, str)), None)
@@ -117,6 +106,29 @@ def combine(endpoints: Sequence[Responses], login_error: str = "") -> Survey:
     member_addresses = {_address(url) for member in listed for url in member.clientURLs}
     members += [facts for facts in all_facts if facts.is_waiting and _address(facts.endpoint) not in member_addresses]
     return Survey(sorted(members, key=_order), "", missing)
+
+
+def _members_of_one_cluster(endpoints: Sequence[Responses]) -> list[Responses]:
+    """Returns the endpoints that are not proxies. Raises CommandFailed if they belong to several clusters."""
+    direct = [endpoint for endpoint in endpoints if not endpoint.is_proxy]
+    if not direct:
+        raise CommandFailed("a proxy hides the members: pass their client URLs in --endpoints", EXIT_BAD_ARGUMENTS)
+    clusters = {each.status.header.cluster_id: each.url for each in direct if not isinstance(each.status, str)}
+    if len(clusters) > 1:
+        raise CommandFailed(f"{' and '.join(clusters.values())} belong to different clusters")
+    return direct
+
+
+def _missing_information(found: Sequence[tuple[Responses, Facts]]) -> list[str]:
+    """Describes what the survey could not learn from members that have responded."""
+    missing = [
+        f"{MISSING_METRICS} {endpoint.url}, with its disk latency, repairs and certificates: {endpoint.samples}"
+        for endpoint, facts in found
+        if isinstance(endpoint.samples, str) and not facts.error
+    ]
+    if any(facts.release for _, facts in found) and not any(endpoint.report for endpoint, _ in found):
+        missing.append("the backup's age, which needs a login, and members with the console enabled")
+    return missing
 
 
 def _member_facts(member: Member, found: Sequence[Facts]) -> Facts:

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.help import align_columns, help_page
 from kvorum.base.runtime.utf8 import UTF8_MODE
 from kvorum.ctl.commands import GLOBAL_FLAGS
@@ -110,6 +111,31 @@ def _worker_options(session: Session) -> list[str]:
 def _run_options(session: Session, name: str, configured: dict[str, str]) -> list[str]:
     """Locust's options for this command's flags. A default applies only if its option is not `configured`."""
     flags = session.flags
+    _check_run_flags(flags)
+    values = _values_from_flags(session, name, configured)
+    users = str(values.get("users") or configured["users"])
+    if not users.isdecimal() or not int(users):
+        raise CommandFailed(f"users must be at least 1 in locust's configuration, not {users!r}", EXIT_BAD_ARGUMENTS)
+    finds_max = flags["find-max"] or is_enabled(configured, "find-max")
+    spawn_rate = _MAX_SPAWN_RATE if finds_max else min(int(users), _MAX_SPAWN_RATE)
+    if "max-users" in flags.changed:
+        values["max-users"] = flags["max-users"]
+    # Locust listens on all interfaces by default, and anyone who reaches it could use this user's credentials.
+    defaults = {"spawn-rate": spawn_rate, "web-host": "127.0.0.1"}
+    has_bind_option = any(word.startswith("--master-bind") for word in flags.arguments)
+    accepts_workers = is_enabled(configured, "master") or "master-bind-host" in configured or has_bind_option
+    if not accepts_workers:  # for --processes
+        port = configured.get("master-bind-port") or configured.get("master-port") or _free_port()
+        defaults |= {"master-bind-host": "127.0.0.1", "master-bind-port": port, "master-port": port}
+        values["master-host"] = "127.0.0.1"
+    values |= {option: value for option, value in defaults.items() if option not in configured}
+    result = [f"--{option}={value}" for option, value in values.items()]
+    if flags["find-max"]:
+        result.append("--find-max")
+    return result + _interface_options(flags, configured)
+
+
+def _check_run_flags(flags: ParsedFlags) -> None:
     seconds, fraction = divmod(flags["duration"], _SECOND_NS)
     for is_invalid, text in (
         (flags["users"] < 1, "--users must be at least 1"),
@@ -119,6 +145,12 @@ def _run_options(session: Session, name: str, configured: dict[str, str]) -> lis
     ):
         if is_invalid:
             raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
+
+
+def _values_from_flags(session: Session, name: str, configured: dict[str, str]) -> dict[str, object]:
+    """Locust's options that correspond to a flag. The flag's default yields to a `configured` option."""
+    flags = session.flags
+    seconds = flags["duration"] // _SECOND_NS
     report = flags["html"] or configured.get("html") or f"loadtest-{name}-{time.strftime('%Y%m%d-%H%M%S')}.html"
     if not is_writable(report):
         raise CommandFailed(f"cannot write the report {report}: set --html", EXIT_BAD_ARGUMENTS)
@@ -138,31 +170,16 @@ def _run_options(session: Session, name: str, configured: dict[str, str]) -> lis
     values = {option: value for option, value, is_explicit in from_flags if is_explicit or option not in configured}
     if not seconds and "run-time" not in configured:
         del values["run-time"]
-    users = str(values.get("users") or configured["users"])
-    if not users.isdecimal() or not int(users):
-        raise CommandFailed(f"users must be at least 1 in locust's configuration, not {users!r}", EXIT_BAD_ARGUMENTS)
-    finds_max = flags["find-max"] or is_enabled(configured, "find-max")
-    spawn_rate = _MAX_SPAWN_RATE if finds_max else min(int(users), _MAX_SPAWN_RATE)
-    if "max-users" in changed:
-        values["max-users"] = flags["max-users"]
-    # Locust listens on all interfaces by default, and anyone who reaches it could use this user's credentials.
-    defaults = {"spawn-rate": spawn_rate, "web-host": "127.0.0.1"}
-    has_bind_option = any(word.startswith("--master-bind") for word in flags.arguments)
-    accepts_workers = is_enabled(configured, "master") or "master-bind-host" in configured or has_bind_option
-    if not accepts_workers:  # for --processes
-        port = configured.get("master-bind-port") or configured.get("master-port") or _free_port()
-        defaults |= {"master-bind-host": "127.0.0.1", "master-bind-port": port, "master-port": port}
-        values["master-host"] = "127.0.0.1"
-    values |= {option: value for option, value in defaults.items() if option not in configured}
-    result = [f"--{option}={value}" for option, value in values.items()]
-    if flags["find-max"]:
-        result.append("--find-max")
-    has_web = (
-        flags["web"] if "web" in flags.changed else "headless" in configured and not is_enabled(configured, "headless")
-    )
+    return values
+
+
+def _interface_options(flags: ParsedFlags, configured: dict[str, str]) -> list[str]:
+    """Selects the web UI, or a run without it."""
+    has_configured_web = "headless" in configured and not is_enabled(configured, "headless")
+    has_web = flags["web"] if "web" in flags.changed else has_configured_web
     if has_web:
-        return [*result, "--headful"]
-    return [*result, "--headless", *([] if "only-summary" in configured else ["--only-summary"])]
+        return ["--headful"]
+    return ["--headless"] if "only-summary" in configured else ["--headless", "--only-summary"]
 
 
 def is_writable(file: str) -> bool:
