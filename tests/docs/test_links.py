@@ -22,11 +22,14 @@ REPOSITORY_PATH = re.compile(rf"(?<![\w./-])(?:{FOLDERS})/[\w./-]*[\w/]")
 
 
 def anchors(page: Path) -> set[str]:
-    """The page's link targets: its headings, as GitHub names them, and its explicit anchors."""
+    """The page's link targets: its headings, as GitHub names them, and its explicit anchors.
+
+    A heading whose name has consecutive hyphens is no target, because the site of `make docs` merges those.
+    """
     text = page.read_text()
     headings = re.findall(r"^#+ (.*)$", FENCE.sub("", text), re.MULTILINE)
     slugs = {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
-    return slugs | set(re.findall(r'<a id="([^"]*)"', text))
+    return {slug for slug in slugs if "--" not in slug} | set(re.findall(r'<a id="([^"]*)"', text))
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
