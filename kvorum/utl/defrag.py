@@ -39,17 +39,17 @@ def defragment(data_dir: str, lock_timeout_s: float) -> tuple[int, int]:
     try:
         with read_store(Path(path)) as unchanged:  # leaves a damaged store untouched
             unchanged.verify()
-            if unlisted := unchanged.unlisted_files():
+            if unlisted := unchanged.files.unlisted_files():
                 raise DataDirError(
                     f"the MANIFEST of {path} lacks {', '.join(unlisted)}, which defrag would delete. If the member "
                     "crashed, start and stop it once; otherwise run `kvorumutl verify`"
                 )
         database = Database(path)
         try:
-            before = database.size_bytes
+            before = database.files.size_bytes
             database.flush()
-            database.defragment()
-            return before, database.size_bytes
+            database.files.defragment()
+            return before, database.files.size_bytes
         finally:
             database.close()
     finally:

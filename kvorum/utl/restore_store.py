@@ -47,7 +47,7 @@ def restore_store(source: Source, member: NewMember, bump_revision: int, resolve
     is_data_dir = (source.path / "member").is_dir()
     db_path = source.path / "member" / "db" if is_data_dir else source.path
     with lock_stopped_member(db_path.resolve().parent, source.timeout_s), read_store(db_path) as store:
-        if unlisted := store.unlisted_files():
+        if unlisted := store.files.unlisted_files():
             log.warn("ignoring files that the MANIFEST lacks: the member crashed, or it is truncated", files=unlisted)
         if not is_data_dir and not store.position.cursor.index:
             raise DataDirError(f"{db_path} holds no data: it was never flushed, or its MANIFEST is truncated")

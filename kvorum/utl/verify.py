@@ -82,16 +82,16 @@ class _Checks:
         keys = 0
         with (
             read_store(Path(self._db_path)) as database,
-            ProgressBar("verifying", database.size_bytes + database.blob_usage.size_bytes) as progress,
+            ProgressBar("verifying", database.files.size_bytes + database.files.blob_usage.size_bytes) as progress,
         ):
-            database.check_blob_files()
-            for size_bytes in database.verify_blob_files():
+            database.files.check_blob_files()
+            for size_bytes in database.files.verify_blob_files():
                 progress.advance(size_bytes)
             for row, value in database.scan_committed(b"", ROWS_END):
                 keys += row.startswith(CURRENT)
                 progress.advance(len(row) + len(value))
             self._cursor, revision, _ = database.position
-            unlisted = ", ".join(database.unlisted_files())
+            unlisted = ", ".join(database.files.unlisted_files())
         note = unlisted and f"; the MANIFEST lacks {unlisted}, after a crash or because it is truncated"
         return f"entry {self._cursor.index}, revision {revision}, {keys} keys{note}"
 

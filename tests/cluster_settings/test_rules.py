@@ -131,7 +131,7 @@ def test_drift_names_the_members_and_the_next_step(found, stored, expected):
 @pytest.mark.parametrize(("current_quota", "raises"), [(1000, True), (5000, False)])
 def test_follower_confirms_that_it_has_the_current_quota_before_it_raises_no_space(current_quota, raises):
     host, machine, proposals = Mock(now=lambda: 1.0, free_bytes=lambda: GIB), Mock(), Mock()
-    machine.default.store = Mock(sizes=lambda: (2000, 2000), database=Mock(unflushed_bytes=0))
+    machine.default.store = Mock(sizes=lambda: (2000, 2000), database=Mock(files=Mock(unflushed_bytes=0)))
     machine.default.alarms.active.return_value = []
     machine.cluster.settings = S(quota_bytes=1000)
     follower, flusher = Mock(is_serving=True, is_primary=False), Mock(tick=Mock(return_value=None))

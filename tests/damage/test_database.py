@@ -86,4 +86,4 @@ def test_missing_current_file_fails_open_and_leaves_data_files_untouched(sst, wa
 
 def test_block_cache_size_applies_to_existing_database(sst):
     with closing(Database(str(sst.parent))) as database:
-        assert database._property("rocksdb.block-cache-capacity") == shares.block_cache
+        assert database.files._property("rocksdb.block-cache-capacity") == shares.block_cache

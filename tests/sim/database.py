@@ -15,8 +15,9 @@ from random import Random
 from typing import Any, Protocol
 
 from kvorum.node.apply.mvcc.blob_index import BlobIndex
-from kvorum.node.apply.mvcc.database import BlobUsage, Cursor, Database, TableUsage
+from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.mvcc.iterators import overlay
+from kvorum.node.apply.mvcc.store_files import BlobUsage, TableUsage
 
 _Rows = dict[bytes, bytes]
 _Write = list[tuple[bytes, bytes | None]]
@@ -104,13 +105,41 @@ class Disk(Protocol):
         """Raises when the member dies here."""
 
 
+class _SimulatedStoreFiles:
+    """The `StoreFiles` of a database that has only rows."""
+
+    table_bytes = 0
+    table_usage = TableUsage(0, 0, 0)
+    blob_usage = BlobUsage(0, 0, 0)
+
+    def __init__(self, database: SimulatedDatabase) -> None:
+        self._database = database
+
+    def defragment(self, *_: float) -> None:
+        """There are no files to rewrite."""
+
+    rewrite_tables = rewrite_blobs = check_space = defragment
+
+    def spare_bytes(self) -> int:
+        return 0
+
+    @property
+    def size_bytes(self) -> int:
+        return 100 * len(self._database._view.rows)
+
+    @property
+    def unflushed_bytes(self) -> int:
+        return self._database.stored.unflushed_bytes
+
+
 class SimulatedDatabase(Database):
     """`Database` on `DatabaseFiles`: the handling of rows and batches is the real code, only their storage is
     simulated."""
 
     def __init__(self, files: DatabaseFiles, put: CheckpointSink | None = None, disk: Disk | None = None) -> None:
         """`put(path, files)` takes the checkpoints that are made."""
-        self.files = files
+        self.stored = files
+        self.files: Any = _SimulatedStoreFiles(self)
         self._disk = disk
         self._put = put
         self._view = _View(sorted(files.flushed), dict(files.flushed))
@@ -167,8 +196,8 @@ class SimulatedDatabase(Database):
         if self._disk is not None:
             self._disk.before_write()
         write = list(rows)
-        self.files.unflushed.append(write)
-        self.files.unflushed_bytes += sum([len(row) + len(value or b"") for row, value in write])
+        self.stored.unflushed.append(write)
+        self.stored.unflushed_bytes += sum([len(row) + len(value or b"") for row, value in write])
         if self._shared:
             self._shared = False
             self._view = _View(self._view.keys[:], dict(self._view.rows))
@@ -178,7 +207,7 @@ class SimulatedDatabase(Database):
 
     def plant_row(self, row: bytes, value: bytes) -> None:
         """Changes the files behind the member's back."""
-        self.files.flushed = {**self.files.flushed, row: value}
+        self.stored.flushed = {**self.stored.flushed, row: value}
         self._view, self._shared = _View(self._view.keys[:], dict(self._view.rows)), False
         self._apply_to_view([(row, value)])
 
@@ -200,39 +229,17 @@ class SimulatedDatabase(Database):
     def check_writable(self) -> None:
         assert not self.closed
 
-    def spare_bytes(self) -> int:
-        return 0
-
     def flush(self) -> Cursor:
         if self._disk is not None:
             self._disk.before_write()
-        self.files.flushed = self._snapshot_view().rows
-        self.files.unflushed = []
-        self.files.unflushed_bytes = 0
+        self.stored.flushed = self._snapshot_view().rows
+        self.stored.unflushed = []
+        self.stored.unflushed_bytes = 0
         return self.position.cursor
 
     def checkpoint(self, path: str) -> None:
         assert self._put is not None
         self._put(path, DatabaseFiles(self._snapshot_view().rows))
-
-    def defragment(self, *_: float) -> None:
-        """There are no files to rewrite."""
-
-    rewrite_tables = rewrite_blobs = check_space = defragment
-
-    # metrics
-
-    table_bytes = 0
-    table_usage = TableUsage(0, 0, 0)
-    blob_usage = BlobUsage(0, 0, 0)
-
-    @property
-    def size_bytes(self) -> int:
-        return 100 * len(self._view.rows)
-
-    @property
-    def unflushed_bytes(self) -> int:
-        return self.files.unflushed_bytes
 
     def close(self) -> None:
         self.closed = True

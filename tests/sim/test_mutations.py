@@ -246,7 +246,7 @@ def caches_revoked_permissions(patch: Patch) -> None:
 
 def snapshots_only_flushed_data(patch: Patch) -> None:
     def checkpoint(database: Any, path: str, _free_bytes: int) -> None:
-        database._put(path, DatabaseFiles(dict(database.files.flushed)))
+        database._put(path, DatabaseFiles(dict(database.stored.flushed)))
 
     patch.setattr(backups, "make_checkpoint", checkpoint)
 
@@ -510,7 +510,7 @@ def ignores_revocations_of_joined_cluster(patch: Patch) -> None:
     on_revoked = KeyspaceService._on_revoked
 
     def without_joined_cluster(self: KeyspaceService) -> None:
-        self._home.revoked = frozenset()
+        self.connections.home.revoked = frozenset()
         on_revoked(self)
 
     patch.setattr(KeyspaceService, "_on_revoked", without_joined_cluster)

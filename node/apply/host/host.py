@@ -152,7 +152,7 @@ class ProcessHost:
 
     def _verify_and_make_writable(self, database: Database, lessor: Lessor, header_fields: HeaderFields) -> Store:
         try:
-            database.check_blob_files()
+            database.files.check_blob_files()
             store = Store(database, lessor, header_fields)
             database.verify(end=rows.CURRENT)
             database.verify(rows.CURRENT_END, rows.HISTORY)

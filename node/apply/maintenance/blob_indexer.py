@@ -7,7 +7,8 @@ from math import inf
 from typing import Final
 
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
-from kvorum.node.apply.mvcc.database import BlobUsage, Database
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.store_files import BlobUsage
 
 PAUSE_FACTOR: Final = 3
 """After each step it pauses for this many times as long, so a slow disk does not slow requests down."""
@@ -26,7 +27,7 @@ class BlobIndexer(BackgroundJob):
         index.close_files()
         if not index.has_readers or self._steps is not None:
             return
-        usage = self._database.blob_usage
+        usage = self._database.files.blob_usage
         if usage != self._indexed_usage or index.is_stale or index.should_grow:
             self._indexed_usage, self._steps, self._due_at = usage, index.update(), now
 

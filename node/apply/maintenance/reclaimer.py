@@ -11,9 +11,9 @@ from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.maintenance.store_health import StoreHealth
-from kvorum.node.apply.mvcc.database import BlobUsage, TableUsage
 from kvorum.node.apply.mvcc.engine import LARGE_VALUE_BYTES, MIB
 from kvorum.node.apply.mvcc.errors import is_database_error
+from kvorum.node.apply.mvcc.store_files import BlobUsage, TableUsage
 
 GARBAGE_SHARE: Final = 0.4
 MIN_GARBAGE_BYTES: Final = 64 * MIB
@@ -124,7 +124,7 @@ class Reclaimer(BackgroundJob):
         The wait must end, so it covers neither compactions that are scheduled meanwhile, nor named keyspaces.
         """
         compaction = self._store.compaction
-        if not compaction.is_idle and self._database.spare_bytes() < self._database.table_bytes:
+        if not compaction.is_idle and self._database.files.spare_bytes() < self._database.files.table_bytes:
             self._awaited_revision = self._awaited_revision or compaction.compacted_revision
             if compaction.finished_revision < self._awaited_revision:
                 return True
@@ -132,7 +132,9 @@ class Reclaimer(BackgroundJob):
         return False
 
     def _has_garbage(self) -> bool:
-        blobs, tables, compaction = self._database.blob_usage, self._database.table_usage, self._store.compaction
+        blobs = self._database.files.blob_usage
+        tables = self._database.files.table_usage
+        compaction = self._store.compaction
         finished = compaction.finished_revision + self._keyspaces.reclaims
         v2 = self._store.v2
         if v2 is not None:
@@ -157,15 +159,15 @@ class Reclaimer(BackgroundJob):
     def _rewrite_files(self) -> None:
         database = self._database
         try:
-            before_bytes, garbage_bytes = database.table_bytes, self._table_garbage_bytes
-            database.check_space(max(0, before_bytes - garbage_bytes))
-            database.rewrite_tables()
-            tables = database.table_usage
+            before_bytes, garbage_bytes = database.files.table_bytes, self._table_garbage_bytes
+            database.files.check_space(max(0, before_bytes - garbage_bytes))
+            database.files.rewrite_tables()
+            tables = database.files.table_usage
             self._surviving_tombstones = (
                 tables.tombstones if tables.size_bytes > before_bytes - garbage_bytes / 4 else 0
             )
-            if needs_rewrite(database.blob_usage, database.table_bytes):
-                database.rewrite_blobs(REWRITTEN_SHARE)
+            if needs_rewrite(database.files.blob_usage, database.files.table_bytes):
+                database.files.rewrite_blobs(REWRITTEN_SHARE)
         except Exception as error:
             self._error = error
 

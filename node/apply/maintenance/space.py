@@ -55,7 +55,7 @@ class SpaceMonitor(BackgroundJob):
         self.unchecked_bytes = 0
         store = self.machine.default.store
         free_bytes = self.host.free_bytes()
-        unflushed_bytes = store.database.unflushed_bytes
+        unflushed_bytes = store.database.files.unflushed_bytes
         if self.leadership.is_serving:
             # Under pressure the WAL has given up its spare segment, which it takes back when the alarm is disarmed.
             lent_bytes = WAL_SPARE_BYTES if self._has_disk_pressure else 0

@@ -116,9 +116,9 @@ class StoreHealth(BackgroundJob):
         """
         database, free_bytes = self._database, self._host.free_bytes()
         if is_full:
-            needed_bytes = probe_bytes = database.unflushed_bytes + REOPEN_BYTES
+            needed_bytes = probe_bytes = database.files.unflushed_bytes + REOPEN_BYTES
         else:
-            probe_bytes = database.unflushed_bytes + database.compaction_bytes + RESERVE_BYTES
+            probe_bytes = database.files.unflushed_bytes + database.files.compaction_bytes + RESERVE_BYTES
             needed_bytes = probe_bytes + RESERVE_BYTES
         # With less free space, RocksDB does not retry a flush that met ENOSPC (`SstFileManagerImpl::ClearError`).
         delay_s = RESUME_S if is_full and free_bytes >= shares.write_buffer else PROBE_S

@@ -9,34 +9,28 @@ apart. rocksdict's `items`, `keys` and `values` hide that method, so every scan 
 raise `ReadFailed`, and a scan that has raised must not be resumed.
 """
 
-import shutil
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import accumulate
-from math import ceil, inf
+from math import inf
 from operator import itemgetter
-from pathlib import Path
 from struct import Struct
 from typing import Any, Final, NamedTuple, cast
 
 from rocksdict import (
-    BottommostLevelCompaction,
     Checkpoint,
-    CompactOptions,
     RdictIter,
     ReadOptions,
     WriteBatch,
     WriteOptions,
 )
 
-from kvorum.node.apply.mvcc.blob_check import BlobCheck
 from kvorum.node.apply.mvcc.blob_index import BlobIndex
-from kvorum.node.apply.mvcc.engine import MIB, check_space, listed_blob_files, margin_bytes, open_rocksdb, utf8_path
+from kvorum.node.apply.mvcc.engine import MIB, listed_blob_files, open_rocksdb, utf8_path
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 from kvorum.node.apply.mvcc.rows import BASE_FORMAT, CURSOR, V2, V2_END
+from kvorum.node.apply.mvcc.store_files import StoreFiles
 
 ROWS_END: Final = b"\xff"
 """Greater than every row of every table."""
@@ -60,20 +54,10 @@ A store records the lowest format that covers its contents. So mixed-version clu
 is used that the older release lacks.
 """
 
-_MAX_COMPACTION_BYTES: Final = 25 * 64 * MIB  # RocksDB's default
-
 _L0_FILES: Final = 4  # RocksDB's default
 _DEFERRED_L0_FILES: Final = 16  # RocksDB slows writes down from 20 files.
 
-_SPACE_POLL_S: Final = 6.0
-"""After a compaction has filled the disk, RocksDB rejects others until it notices free space. It checks every 5 s."""
-
 _PARALLEL_ROWS: Final = 120
-
-_BACKGROUND_ERRORS: Final = "rocksdb.background-errors"
-_BLOB_GC: Final = "enable_blob_garbage_collection"
-_UNFLUSHED_TOMBSTONES: Final = ("rocksdb.num-deletes-active-mem-table", "rocksdb.num-deletes-imm-mem-tables")
-_BLOB_BYTES: Final = "rocksdb.live-blob-file-size"
 
 _CURSOR: Final = Struct(">QQQqQ")
 """The cursor row in format 1. Later formats append their number, which older releases fail to parse."""
@@ -141,22 +125,6 @@ class HistoryView:
         raise self._database.missing_row_error(row)
 
 
-class BlobUsage(NamedTuple):
-    """Space usage of all blob files. Garbage is deleted values in files that also hold live ones."""
-
-    files: int
-    size_bytes: int
-    garbage_bytes: int
-
-
-class TableUsage(NamedTuple):
-    """Space usage of all SST files. A deleted row stays, with a tombstone, until RocksDB compacts both."""
-
-    size_bytes: int
-    rows: int
-    tombstones: int
-
-
 class Database:
     """A RocksDB instance at `path`. Raises RocksDB's own exception if it cannot be opened.
 
@@ -190,11 +158,9 @@ class Database:
         self._write_options = WriteOptions()
         cast(Any, self._write_options).disable_wal = True
         self._writes_blobs = False
-        self._blob_check: BlobCheck | None = None
+        self.files = StoreFiles(path, self._db, self._enable_blobs, self.check_writable, self._report_read_error)
         self.blob_index = BlobIndex(path, lambda: listed_blob_files(self._db))
         self._reader = ThreadPoolExecutor(1, "store-read")
-        self._closing = threading.Event()
-        self._rewrite_lock = threading.Lock()
         self.pending: dict[bytes, bytes | None] = {}
         self.before_deletes: list[Seeker] = []
         try:
@@ -207,6 +173,7 @@ class Database:
         """Reopen a read-only database for writing. After an error it is still open for reading."""
         blobs = self.format >= POINTERS_FORMAT
         read_only, self._db = self._db, open_rocksdb(self._path, read_only=False, blobs=blobs)
+        self.files.rocksdb = self._db
         self._writes_blobs = blobs
         read_only.close()
 
@@ -361,10 +328,8 @@ class Database:
         slice at each call, so it may take several."""
         if not message.startswith("Corruption") or self._path in message:
             return message
-        if self._blob_check is None:
-            self._blob_check = BlobCheck(Path(self._path, name) for name in sorted(listed_blob_files(self._db)))
-        self._blob_check.advance(inf if self.on_read_error is None else 16 * MIB)
-        return f"{message} in {self._blob_check.corrupt}" if self._blob_check.corrupt else message
+        corrupt = self.files.search_corrupt_blob_file(inf if self.on_read_error is None else 16 * MIB)
+        return f"{message} in {corrupt}" if corrupt else message
 
     def _report_read_error(self, error: Exception) -> Exception:
         if type(error) is not Exception:
@@ -433,7 +398,7 @@ class Database:
 
     def check_writable(self) -> None:
         """Raise the error of a background flush or compaction that makes RocksDB reject writes."""
-        if self._property(_BACKGROUND_ERRORS):
+        if self.files.background_errors:
             self._write(())
 
     def flush(self) -> Cursor:
@@ -453,165 +418,11 @@ class Database:
         """Flushes, then hard-links the files into `path`, which must not exist."""
         Checkpoint(self._db).create_checkpoint(utf8_path(path))
 
-    # The next three take long: call them from a thread.
-
-    def defragment(self) -> None:
-        """Rewrite all files, dropping what is deleted."""
-        self.rewrite_tables()
-        self.rewrite_blobs(1.0)
-
-    def rewrite_tables(self) -> None:
-        """Rewrite the SST files. That also deletes the blob files that hold only garbage."""
-        with self._rewrite_lock:
-            self._enable_blobs()
-            self._compact(CompactOptions())
-
-    def rewrite_blobs(self, fraction: float) -> None:
-        """Copy the live values out of this share of the blob files, the oldest first, in steps that fit on the disk."""
-        with self._rewrite_lock:
-            files = listed_blob_files(self._db)
-            remaining = list(files)[: ceil(len(files) * fraction)]
-            while remaining:
-                table_bytes = min(self.table_bytes, _MAX_COMPACTION_BYTES)
-                spare_bytes = self.spare_bytes() - table_bytes
-                count = sum(size_bytes <= spare_bytes for size_bytes in accumulate(map(files.__getitem__, remaining)))
-                self._rewrite_oldest(files, max(1, count), table_bytes)
-                before, files = files, listed_blob_files(self._db)
-                if before.keys() <= files.keys():
-                    raise Exception(f"RocksDB did not rewrite {remaining[0]}: see {self._path}/LOG")
-                remaining = [name for name in remaining if name in files]
-
-    def _rewrite_oldest(self, files: dict[str, int], count: int, table_bytes: int) -> None:
-        """Checks for damage and disk space beforehand, because RocksDB rejects all writes after meeting either."""
-        oldest = list(files)[: count + 1]  # RocksDB takes a share, and flushes may add files meanwhile
-        for _ in self.verify_blob_files(oldest):
-            self._raise_if_closing()
-        self.check_space(sum(map(files.__getitem__, oldest[:count])) + table_bytes)
-        options = CompactOptions()
-        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-        cutoff = min(1.0, (count + 0.1) / len(files))
-        # Only for this run: otherwise every compaction would copy the oldest values, garbage or not.
-        try:
-            self._db.set_options({_BLOB_GC: "true", "blob_garbage_collection_age_cutoff": str(cutoff)})
-            self._compact(options)
-        finally:
-            self._db.set_options({_BLOB_GC: "false"})
-
-    def spare_bytes(self) -> int:
-        return shutil.disk_usage(self._path).free - margin_bytes(self.unflushed_bytes)
-
-    def check_space(self, size_bytes: int) -> None:
-        """Raise a database error unless new files of this size fit, with a margin for concurrent writes."""
-        check_space(self._path, size_bytes, self.unflushed_bytes)
-
-    def _raise_if_closing(self) -> None:
-        if self._closing.is_set():
-            raise Exception("Shutdown in progress")
-
-    def _compact(self, options: CompactOptions) -> None:
-        if self._try_compact(options):
-            return
-        self._closing.wait(_SPACE_POLL_S)
-        self._raise_if_closing()
-        if not self._try_compact(options):
-            raise Exception(f"RocksDB could not rewrite its files; the disk may be full: see {self._path}/LOG")
-
-    def _try_compact(self, options: CompactOptions) -> bool:
-        errors = self._property(_BACKGROUND_ERRORS)
-        # RocksDB splits the work at this many input bytes, and deletes each part's inputs before it starts the next.
-        step_bytes = min(_MAX_COMPACTION_BYTES, max(MIB, self.spare_bytes() // 2))
-        try:
-            self._db.set_options({"max_compaction_bytes": str(step_bytes)})
-            self._db.compact_range(None, None, options)  # RocksDB's C API drops the status
-        finally:
-            self._db.set_options({"max_compaction_bytes": str(_MAX_COMPACTION_BYTES)})
-        self._raise_if_closing()
-        self.check_writable()
-        return self._property(_BACKGROUND_ERRORS) == errors
-
-    # --- sizes -------------------------------------------------------------------------------------------------------
-
-    @property
-    def size_bytes(self) -> int:
-        """Files and memtables together; files that a compaction replaced and a reader still holds do not count."""
-        return self.table_bytes + self._property(_BLOB_BYTES) + self.unflushed_bytes
-
-    @property
-    def table_bytes(self) -> int:
-        return self._property("rocksdb.live-sst-files-size")
-
-    @property
-    def table_usage(self) -> TableUsage:
-        """Row counts of the SST files. RocksDB loads them for a few files at a time, so they are extrapolated."""
-        files = [file for file in self._db.live_files() if file["num_entries"]]
-        size_bytes = self.table_bytes
-        scale = size_bytes / max(1, sum(file["size"] for file in files))
-        deletions = round(scale * sum(file["num_deletions"] for file in files))
-        rows = round(scale * sum(file["num_entries"] for file in files)) - deletions
-        return TableUsage(size_bytes, rows, deletions + sum(map(self._property, _UNFLUSHED_TOMBSTONES)))
-
-    @property
-    def blob_usage(self) -> BlobUsage:
-        """Deleted values count as garbage once RocksDB has compacted their rows."""
-        names = ("rocksdb.num-blob-files", _BLOB_BYTES, "rocksdb.live-blob-file-garbage-size")
-        return BlobUsage(*map(self._property, names))
-
-    @property
-    def unflushed_bytes(self) -> int:
-        """The size of the memtables: roughly what the next flush writes."""
-        return self._property("rocksdb.cur-size-all-mem-tables")
-
-    @property
-    def compaction_bytes(self) -> int:
-        """An upper estimate of what the RocksDB compaction that is due writes before it frees anything."""
-        # Not `compaction-pending`, which stays 0 after a compaction has failed.
-        if not self._property("rocksdb.estimate-pending-compaction-bytes"):
-            return 0
-        return min(self.table_bytes + self.unflushed_bytes, _MAX_COMPACTION_BYTES)
-
-    def unlisted_files(self) -> list[str]:
-        """Data files that the MANIFEST lacks, after a crash or its truncation. Opening for writing deletes them."""
-        listed = {Path(file["name"]).name for file in self._db.live_files()} | set(listed_blob_files(self._db))
-        files = Path(self._path).glob("[0-9]*")
-        return sorted({file.name for file in files if file.suffix in (".sst", ".blob")} - listed)
-
-    def check_blob_files(self) -> None:
-        """Raise ReadFailed if one is missing. RocksDB notices that only when it reads from it."""
-        for name in sorted(listed_blob_files(self._db)):
-            if not Path(self._path, name).exists():
-                raise ReadFailed(f"Corruption: {Path(self._path, name)} is missing")
-
-    def verify_blob_files(self, names: Iterable[str] | None = None) -> Iterator[int]:
-        """Read these files, or all, and yield the approximate size of each step. Raise ReadFailed if one is damaged.
-        Unlike a scan of the rows, this also reads the deleted values."""
-        names = listed_blob_files(self._db) if names is None else names
-        check = BlobCheck(Path(self._path, name) for name in names)
-        while not check.advance(MIB):
-            yield MIB
-        if check.error is not None:
-            raise self._report_read_error(Exception(f"IO error: {check.error}"))
-        if check.corrupt is not None:
-            raise self._report_read_error(Exception(f"Corruption: invalid blob file {check.corrupt}"))
-
-    def _property(self, name: str) -> int:
-        value = self._db.property_int_value(name)
-        assert value is not None, name
-        return value
-
     def close(self) -> None:
         """Close, and abort a defragmentation. Iterators still referenced keep the lock."""
         self._reader.shutdown()
         self.blob_index.close_files()
-        self._closing.set()
-        is_aborting = self._rewrite_lock.locked()
-        if is_aborting:
-            self._db.cancel_all_background(True)  # flushes first
-        with self._rewrite_lock:
-            try:
-                self._db.close()
-            except Exception as error:
-                if not (is_aborting and "Shutdown in progress" in str(error)):
-                    raise
+        self.files.close()
 
 
 def _options_with_upper_bound(end: bytes) -> ReadOptions:

@@ -466,7 +466,7 @@ class Store:
         The first is the size on disk, including unflushed memtables. The second counts each uncompacted version once,
         with its key and revision; the quota applies to it.
         """
-        size_bytes = self.database.size_bytes
+        size_bytes = self.database.files.size_bytes
         retained_bytes = max(0, self.mvcc.history_bytes - self.compaction.freed_bytes)
         if self.v2 is not None:
             retained_bytes += self.v2.size_bytes

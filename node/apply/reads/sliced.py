@@ -465,7 +465,7 @@ class SlicedReads:
             def work(failures: list[str] = failures) -> None:
                 try:
                     database.flush()
-                    database.defragment()
+                    database.files.defragment()
                 except Exception as error:  # a database error, returned to the client
                     failures.append(describe_store_error(error))
 

@@ -148,7 +148,7 @@ class Backups:
             if has_uncommitted:
                 raise CheckpointError("no disk space to commit the latest writes")
             # The files and memtables are an upper bound on the backup, which stores each version once.
-            size_bytes = self.database.size_bytes if size_bytes is None else size_bytes
+            size_bytes = self.database.files.size_bytes if size_bytes is None else size_bytes
             self._check_capacity(size_bytes)
             if size_bytes <= self.max_thread_bytes:
                 self._export_job = self.start_thread_export(self.database, path, keyspace_id)

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
-from typing import Final, Protocol
+from typing import Final
 
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.apply.host.checkpoint_info import CheckpointInfo
 from kvorum.node.apply.host.checkpoint_worker import CheckpointError
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.quota import RESERVE_BYTES
-from kvorum.node.apply.mvcc.database import Cursor
+from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.links.frames import CHECKPOINT
@@ -32,23 +32,14 @@ MAX_FLUSHES: Final = 5
 _TEXT_MAX_BYTES: Final = 2000
 
 
-class CheckpointSource(Protocol):
-    @property
-    def unflushed_bytes(self) -> int: ...
-
-    def flush(self) -> Cursor: ...
-
-    def checkpoint(self, path: str) -> None: ...
-
-
-def make_checkpoint(database: CheckpointSource, path: str, free_bytes: int) -> None:
+def make_checkpoint(database: Database, path: str, free_bytes: int) -> None:
     """Creates a checkpoint, in a thread. Raises CheckpointError if disk space is short, and database errors."""
-    unflushed_bytes = database.unflushed_bytes
+    unflushed_bytes = database.files.unflushed_bytes
     if free_bytes < unflushed_bytes + RESERVE_BYTES:  # a flush that fails stops all writes for seconds
         raise CheckpointError(f"the disk has {free_bytes} bytes left, and {unflushed_bytes} must be flushed first")
     for _ in range(MAX_FLUSHES):
         database.flush()
-        if database.unflushed_bytes <= SMALL_BYTES:
+        if database.files.unflushed_bytes <= SMALL_BYTES:
             break
     database.checkpoint(path)
 
@@ -57,7 +48,7 @@ def make_checkpoint(database: CheckpointSource, path: str, free_bytes: int) -> N
 class Checkpoints:
     """Raft's checkpoint requests and their results. `on_duration` takes seconds; the other callables are `Host`'s."""
 
-    database: CheckpointSource
+    database: Database
     snap_path: str
     logger: Logger
     _: KW_ONLY

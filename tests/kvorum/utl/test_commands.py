@@ -78,7 +78,7 @@ def test_offline_defrag_shrinks_the_database_and_rejects_a_locked_data_dir(
         database.write_unbatched((row, None) for row, _ in rows)
         database.commit(Position(Cursor(7), 5, 0))
         database.flush()
-        before = database.size_bytes
+        before = database.files.size_bytes
     held = lock(str(tmp_path))
     assert run(ROOT, ["defrag", "--data-dir", str(tmp_path), "--timeout", "10ms"]) == 1
     assert f"data directory {tmp_path} is in use by another process" in capsys.readouterr().err
@@ -87,7 +87,7 @@ def test_offline_defrag_shrinks_the_database_and_rejects_a_locked_data_dir(
     assert capsys.readouterr().out == ""
     with closing(Database(str(path))) as database:
         assert database.position.cursor == Cursor(7)
-        assert database.size_bytes < before / 10
+        assert database.files.size_bytes < before / 10
 
 
 def test_offline_defrag_rejects_etcd_and_non_kvorum_data_dirs(

@@ -69,7 +69,7 @@ def test_sixteenth_flush_starts_a_compaction_under_disk_pressure(under_pressure)
 
 
 def test_defragmentation_is_not_deferred_under_disk_pressure(under_pressure):
-    under_pressure.database.defragment()
+    under_pressure.database.files.defragment()
     assert under_pressure.l0_files == 0
 
 
@@ -86,17 +86,17 @@ def reject_compactions(database, monkeypatch, count):
     def property_value(name):
         return min(count, rocksdb.compact_range.call_count) if name == "rocksdb.background-errors" else 0
 
-    monkeypatch.setattr(database, "_db", rocksdb)
-    monkeypatch.setattr(database, "_property", property_value)
+    monkeypatch.setattr(database.files, "rocksdb", rocksdb)
+    monkeypatch.setattr(database.files, "_property", property_value)
     return rocksdb.compact_range
 
 
 @pytest.mark.parametrize(("rejections", "waits", "succeeds"), [(0, 0, True), (1, 1, True), (2, 1, False)])
 def test_rejected_rewrite_is_retried_once_after_the_next_space_check(member, monkeypatch, rejections, waits, succeeds):
     reject_compactions(member.database, monkeypatch, rejections)
-    monkeypatch.setattr(member.database._closing, "wait", wait := Mock())
+    monkeypatch.setattr(member.database.files._closing, "wait", wait := Mock())
     with nullcontext() if succeeds else pytest.raises(Exception, match="could not rewrite its files"):
-        member.database.rewrite_tables()
+        member.database.files.rewrite_tables()
     assert wait.call_count == waits
     assert all(call.args[0] > 5 for call in wait.call_args_list)
 
@@ -104,9 +104,9 @@ def test_rejected_rewrite_is_retried_once_after_the_next_space_check(member, mon
 def test_close_aborts_a_rewrite_that_awaits_its_retry(tmp_path, monkeypatch):
     database = Database(str(tmp_path / "db"))
     compact_range = reject_compactions(database, monkeypatch, 1)
-    monkeypatch.setattr(database._closing, "wait", wait := Mock(wraps=database._closing.wait))
+    monkeypatch.setattr(database.files._closing, "wait", wait := Mock(wraps=database.files._closing.wait))
     with ThreadPoolExecutor(1) as pool:
-        rewrite = pool.submit(database.rewrite_tables)
+        rewrite = pool.submit(database.files.rewrite_tables)
         wait_until(lambda: wait.called, "the rewrite to be rejected")
         database.close()
         with pytest.raises(Exception, match="Shutdown in progress"):

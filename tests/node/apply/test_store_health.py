@@ -12,7 +12,7 @@ def test_unwritable_store_is_not_reopened_until_disk_fits_failed_compaction():
         if size_bytes > quota_left:
             raise OSError(errno.EDQUOT, "Disk quota exceeded")
 
-    database = Mock(unflushed_bytes=1 << 20, compaction_bytes=200 << 20)
+    database = Mock(files=Mock(unflushed_bytes=1 << 20, compaction_bytes=200 << 20))
     database.check_writable.side_effect = Exception("IO error: 000009.sst: Disk quota exceeded")
     host = Mock(probe_disk=probe_disk, run_in_thread=run_at_once, free_bytes=lambda: 1 << 40)
     health = StoreHealth(database, host, LogCapture().logger)
@@ -24,7 +24,7 @@ def test_unwritable_store_is_not_reopened_until_disk_fits_failed_compaction():
 
 
 def run_on_full_disk(unflushed_mib, free_mib, seconds):
-    database = Mock(unflushed_bytes=unflushed_mib << 20, compaction_bytes=200 << 20)
+    database = Mock(files=Mock(unflushed_bytes=unflushed_mib << 20, compaction_bytes=200 << 20))
     database.check_writable.side_effect = Exception("IO error: 000009.sst: No space left on device")
     host, log = Mock(run_in_thread=run_at_once, free_bytes=lambda: free_mib << 20), LogCapture()
     health = StoreHealth(database, host, log.logger)

@@ -107,7 +107,7 @@ def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(dat
     assert all(database.blob_index.read(list(rows)))
     if has_garbage:
         database.write_unbatched([(rows.popitem()[0], None)])
-    database.defragment()
+    database.files.defragment()
     database.blob_index.close_files()
     assert database.get_history(list(rows)) == list(rows.values())
     run_indexer(indexer)
@@ -134,8 +134,8 @@ def test_garbage_counts_toward_the_size_of_an_unindexed_file(database):
     database.flush()
     database.write_unbatched([(row, None) for row in rows[100:]])
     database.flush()
-    database.rewrite_tables()
-    assert database.blob_usage.garbage_bytes > 900 * 2000
+    database.files.rewrite_tables()
+    assert database.files.blob_usage.garbage_bytes > 900 * 2000
     database.get_history(rows[:100])
     run_indexer(BlobIndexer(database, lambda: 0.0))
     assert not any(database.blob_index.read(rows))

@@ -101,7 +101,7 @@ def test_cursor_and_data_persist_atomically(tmp_path: Path) -> None:
     database = Database(path)
     assert database.position == position
     assert (database.get(b"ka"), database.get(b"kb")) == (b"1", None)
-    assert database.size_bytes > 0
+    assert database.files.size_bytes > 0
     database.close()
 
 
@@ -164,9 +164,9 @@ def test_defragment_shrinks_the_files(database: FailingDatabase) -> None:
     database.flush()
     database.write_unbatched((row(i), None) for i in range(2000))
     database.flush()
-    before = database.size_bytes
-    database.defragment()
-    assert database.size_bytes < before / 2
+    before = database.files.size_bytes
+    database.files.defragment()
+    assert database.files.size_bytes < before / 2
     assert list(database.scan(b"k", b"l")) == []
 
 

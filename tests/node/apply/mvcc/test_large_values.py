@@ -13,11 +13,11 @@ import pytest
 from kvorum.node.apply.maintenance import reclaimer
 from kvorum.node.apply.mvcc import compaction, deltas, large_puts, migration, past
 from kvorum.node.apply.mvcc import store as store_module
-from kvorum.node.apply.mvcc.database import BlobUsage
 from kvorum.node.apply.mvcc.engine import check_space, margin_bytes
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.pointers import POINTER
 from kvorum.node.apply.mvcc.rows import CURRENT, HISTORY, VERSIONS
+from kvorum.node.apply.mvcc.store_files import BlobUsage
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse, RequestOp
 from tests.damage.faults import flip_bit
 from tests.node.apply.mvcc.store import DiskFullError, StoreUnderTest, finish
@@ -68,17 +68,17 @@ def reclaim(store):
 @pytest.mark.slow
 def test_value_is_stored_once_and_only_format_3_has_blob_files(store):
     fill(store, range(200))
-    store.database.defragment()
-    assert store.database.size_bytes > 2 * 200 * SIZE and not list(store.path.glob("*.blob"))
+    store.database.files.defragment()
+    assert store.database.files.size_bytes > 2 * 200 * SIZE and not list(store.path.glob("*.blob"))
     in_use = store.store.mvcc.history_bytes
     store.store.migration.begin(has_keys=True)
     store.commit()
     assert not reclaim(store)
     assert not store.store.migration.in_progress
-    assert 200 * SIZE < store.database.blob_usage.size_bytes < store.database.size_bytes < 1.1 * 200 * SIZE
+    assert 200 * SIZE < store.database.files.blob_usage.size_bytes < store.database.files.size_bytes < 1.1 * 200 * SIZE
     store.reopen()
     assert (store.database.format, store.store.mvcc.history_bytes) == (3, in_use)
-    assert store.database.unlisted_files() == []
+    assert store.database.files.unlisted_files() == []
 
 
 @pytest.mark.slow
@@ -132,7 +132,7 @@ def test_sliced_range_keeps_values_overwritten_and_compacted_meanwhile(migrated,
     fill(migrated, range(1100), 1)
     migrated.compact(migrated.revision)
     migrated.delete_compacted(50)
-    migrated.database.defragment()
+    migrated.database.files.defragment()
     assert RangeResponse.FromString(finish(reading, 100)) == expected
 
 
@@ -175,20 +175,20 @@ def test_garbage_among_live_values_is_freed_if_the_disk_has_space(migrated, with
     with monkeypatch.context() as patched:
         patched.setattr(os, "posix_fallocate", Mock(side_effect=OSError(errno.EDQUOT, "Disk quota exceeded")))
         assert "Disk quota exceeded" in reclaim(migrated)
-    assert migrated.database.size_bytes > 160 * SIZE
+    assert migrated.database.files.size_bytes > 160 * SIZE
     assert not reclaim(migrated)
-    assert migrated.database.size_bytes < 2 * 28 * SIZE
-    migrated.database.defragment()
-    assert (migrated.database.blob_usage.garbage_bytes, migrated.get(*ALL)) == (0, expected)
+    assert migrated.database.files.size_bytes < 2 * 28 * SIZE
+    migrated.database.files.defragment()
+    assert (migrated.database.files.blob_usage.garbage_bytes, migrated.get(*ALL)) == (0, expected)
 
 
 def test_defragmentation_takes_steps_that_fit_on_the_disk(migrated, with_garbage, monkeypatch):
     expected, database = migrated.get(*ALL), migrated.database
-    database.rewrite_tables()
-    free_bytes = margin_bytes(database.unflushed_bytes) + database.table_bytes + 22 * SIZE
+    database.files.rewrite_tables()
+    free_bytes = margin_bytes(database.files.unflushed_bytes) + database.files.table_bytes + 22 * SIZE
     monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free_bytes))
-    database.defragment()
-    assert (database.blob_usage.garbage_bytes, migrated.get(*ALL)) == (0, expected)
+    database.files.defragment()
+    assert (database.files.blob_usage.garbage_bytes, migrated.get(*ALL)) == (0, expected)
 
 
 @pytest.mark.parametrize("tiny_keys", [0, 1500])
@@ -196,15 +196,15 @@ def test_deleted_small_values_are_freed_without_a_defragmentation(migrated, monk
     monkeypatch.setattr(reclaimer, "MIN_GARBAGE_BYTES", 1)
     fill(migrated, range(500), size=800)
     fill(migrated, range(5000, 5000 + tiny_keys), size=1)
-    migrated.database.defragment()
+    migrated.database.files.defragment()
     assert not reclaim(migrated)
-    before = migrated.database.size_bytes
+    before = migrated.database.files.size_bytes
     migrated.delete(b"0", b"5")
     migrated.commit()
     migrated.compact(migrated.revision)
     migrated.delete_compacted()
     assert not reclaim(migrated)
-    assert migrated.database.size_bytes < before - 700_000
+    assert migrated.database.files.size_bytes < before - 700_000
 
 
 def test_deleted_rows_of_any_table_are_freed_also_after_a_restart(migrated, monkeypatch):
@@ -213,15 +213,15 @@ def test_deleted_rows_of_any_table_are_freed_also_after_a_restart(migrated, monk
         migrated.database.write_unbatched([(b"x%04d" % number, value) for number in range(1000)])
         migrated.database.flush()
     migrated.reopen()
-    assert migrated.database.size_bytes > 500_000
+    assert migrated.database.files.size_bytes > 500_000
     assert not reclaim(migrated)
-    assert migrated.database.size_bytes < 20_000
+    assert migrated.database.files.size_bytes < 20_000
 
 
 def test_store_with_few_deleted_rows_is_not_rewritten(migrated, monkeypatch):
     monkeypatch.setattr(reclaimer, "MIN_GARBAGE_BYTES", 1)
     fill(migrated, range(1000), size=1)
-    migrated.database.defragment()
+    migrated.database.files.defragment()
     migrated.delete(b"0000", b"0100")
     migrated.commit()
     migrated.compact(migrated.revision)
@@ -250,7 +250,7 @@ def test_close_during_a_defragmentation_loses_nothing(migrated):
 
     def rewrite():
         for _ in range(10_000):
-            database.defragment()
+            database.files.defragment()
             started.set()
 
     with ThreadPoolExecutor(1) as pool:

@@ -432,7 +432,7 @@ def test_defragment_requests_during_a_run_share_the_next_run(
         if failing[0]:
             raise Exception("IO error: No space left on device")
 
-    monkeypatch.setattr(under_test.machine.store.database, "defragment", defragment)
+    monkeypatch.setattr(under_test.machine.store.database.files, "defragment", defragment)
 
     def run_until(run_count: int) -> None:
         while len(runs) < run_count:

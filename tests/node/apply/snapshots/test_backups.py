@@ -117,7 +117,7 @@ def test_thread_and_subprocess_export_the_same_file(machine: MachineUnderTest, t
         under_test.backups.request(16, number)
         ((*_, path),) = under_test.wait_for_results()
         files.append(Path(path).read_bytes())
-        assert bool(machine.database.table_bytes) == (max_thread_bytes < 0), "only a checkpoint flushes"
+        assert bool(machine.database.files.table_bytes) == (max_thread_bytes < 0), "only a checkpoint flushes"
     assert files[0] == files[1]
     assert sorted(names(under_test.snap)) == ["backup-16-0", "backup-16-1"]
 
