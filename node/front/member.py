@@ -14,7 +14,7 @@ from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import FORWARDED_USER, OWN_CALL, strip_bearer
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
 from kvorum.base.protocol.relayed_renewals import PER_RENEWAL_TOKEN
-from kvorum.base.protocol.releases import is_release
+from kvorum.base.protocol.request_kinds import is_release
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.exchange import Request

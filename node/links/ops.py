@@ -11,7 +11,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.releases import is_release
+from kvorum.base.protocol.request_kinds import is_release
 
 GROWS: Final = 1 << 0  # NOSPACE rejects it, as it does a transaction with a put (MA13)
 MODIFIES: Final = 1 << 1  # changes keys or leases, so CORRUPT rejects it (MA16)

@@ -12,7 +12,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from kvorum.base.protocol.methods import CAMPAIGN, HASH, HASH_KV, HEALTH_WATCH, LOCK, OBSERVE, RANGE_STREAM, SNAPSHOT
-from kvorum.base.protocol.releases import is_release
+from kvorum.base.protocol.request_kinds import is_release
 from kvorum.base.upstream.interfaces import Call, Transport
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S

@@ -15,7 +15,7 @@ from typing import Final
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
 from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT
 from kvorum.base.protocol.ranges import HEALTH_GETS
-from kvorum.base.protocol.releases import is_probe, is_read_only_txn, is_release
+from kvorum.base.protocol.request_kinds import is_probe, is_read_only_txn, is_release
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream

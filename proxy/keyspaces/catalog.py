@@ -10,7 +10,7 @@ from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.wire.exchange import Exchange
 from kvorum.pb.operator_pb2 import CatalogEntry
-from kvorum.proxy.keyspaces.cluster import Cluster
+from kvorum.proxy.keyspaces.cluster import Cluster, PollState
 from kvorum.proxy.tenants.routing import Copy
 from kvorum.proxy.tenants.tenants import Tenants
 
@@ -73,7 +73,7 @@ class CatalogTenants:
         if self._tenants.serves_catalog and is_loaded != self._tenants.is_loaded:
             self._tenants.is_loaded = is_loaded
             self._tenants.on_change(())
-        if knows_all_clusters and all(cluster.error is not None for cluster in clusters):
+        if knows_all_clusters and all(cluster.poll_state is not PollState.PENDING for cluster in clusters):
             self._polled.set()
 
     def update(self, names: Collection[str]) -> None:
@@ -100,7 +100,7 @@ class CatalogTenants:
         self._has_timer = False
         affected, removed = set(), []
         clusters = self._clusters.values()
-        all_respond = all(cluster.error == "" or cluster.has_no_catalog for cluster in clusters)
+        all_respond = all(cluster.poll_state is PollState.SUCCEEDED or cluster.has_no_catalog for cluster in clusters)
         for name, since in list(self._missing_since.items()) if all_respond else ():
             if not any(cluster.is_outdated(name, since) for cluster in clusters):
                 del self._missing_since[name]

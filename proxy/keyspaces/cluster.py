@@ -7,6 +7,7 @@ import random
 import secrets
 import time
 from collections.abc import Callable, Collection
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 
@@ -46,6 +47,15 @@ _ROOT_CHECK: Final = _LIST, ListRequest(names=[""])
 
 _NO_OPERATOR: Final = "no operator login is set by --operator-user or the namespaces file"
 _NO_SUPPORT: Final = "a proxy's credential requires members of release 0.21.0 or later, with --client-cert-auth"
+
+
+class PollState(Enum):
+    """The result of a cluster's last poll."""
+
+    PENDING = auto()
+    """The first poll has not finished."""
+    SUCCEEDED = auto()
+    FAILED = auto()
 
 
 class _ClusterUpstream(Upstream):
@@ -99,8 +109,9 @@ class Cluster:
         self.time_slices = TimeSlices(loop.call_soon, time.monotonic)
         self.copies: dict[str, list[Copy]] = {}
         """By name. They stay while the cluster is unreachable."""
-        self.error: str | None = None
-        """Of the last poll; empty after a success, and None before the first."""
+        self.poll_state = PollState.PENDING
+        self.error = ""
+        """The error of the last poll, if that has failed."""
         self.id = 0
         self.has_been_read = False
         self.holds_calls = self._reads_catalog
@@ -142,7 +153,7 @@ class Cluster:
 
     def is_outdated(self, name: str, since: float) -> bool:
         """Whether the cluster responds, but no poll of this keyspace that began after `since` has finished."""
-        return self.error == "" and self._polled_at.get(name, self._all_polled_at) < since
+        return self.poll_state is PollState.SUCCEEDED and self._polled_at.get(name, self._all_polled_at) < since
 
     @property
     def has_no_catalog(self) -> bool:
@@ -179,7 +190,7 @@ class Cluster:
                 lacks_login = not self._has_credentials and (is_login_error(error) or (lacks_login and bool(error)))
                 if error in ("", keyspaces.UNSUPPORTED) or lacks_login:
                     self.read_after = self.upstream.interruptions
-            if self._set_error(error) or not (was_current or error):
+            if self._record_poll(error) or not (was_current or error):
                 self._on_change(None)
             backoff_s = POLL_BACKOFF.after(backoff_s) if self.error else POLL_BACKOFF.first_s
             await asyncio.sleep(max(URGENT_POLL_S, started_at + backoff_s - self._loop.time()))
@@ -230,14 +241,18 @@ class Cluster:
             return f"malformed response: {error}"
         return ""
 
-    def _set_error(self, error: str) -> bool:
-        """Returns whether it has changed."""
-        previous, self.error = self.error, error
-        if error != previous and error:
+    def _record_poll(self, error: str) -> bool:
+        """Records and logs a poll's result. Returns whether it differs from the previous one."""
+        previous = self.poll_state
+        if previous is not PollState.PENDING and error == self.error:
+            return False
+        self.poll_state = PollState.FAILED if error else PollState.SUCCEEDED
+        self.error = error
+        if error:
             self._logger.warn("cannot read the catalog of a cluster", cluster=self.entry.name, error=error)
-        elif error != previous and (previous or self._reads_catalog):
+        elif previous is PollState.FAILED or self._reads_catalog:
             self._logger.info("read the catalog of a cluster", cluster=self.entry.name, keyspaces=len(self.copies))
-        return error != previous
+        return True
 
     async def _read_catalog(self, names: set[str]) -> None:
         """Reads the entries with these names, or all."""

@@ -246,7 +246,7 @@ class Proxy:
         host = urlsplit(f"//{config.advertise_client_url.rpartition('://')[2]}").hostname or ""
         if self._pages.is_draining:
             return DRAINING
-        if unread := self._keyspaces.unread_clusters:
+        if unread := self._keyspaces.dispatcher.unread_clusters:
             return f"holding new connections until it reads the catalog of {', '.join(map(quoted, unread))}"
         if not self._can_serve():
             return "not ready"
@@ -255,7 +255,7 @@ class Proxy:
 
     def _can_serve(self) -> bool:
         """The response to a gateway's ping."""
-        return self._keyspaces.has_started and any(prober.is_ready for prober in self._keyspaces.probers)
+        return self._keyspaces.dispatcher.has_started and any(prober.is_ready for prober in self._keyspaces.probers)
 
     def _build_console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
         services, now = self.services, self._loop.time
@@ -300,7 +300,7 @@ class Proxy:
 
     def _connection_metrics(self) -> MetricValues:
         return {
-            READY_WORKERS: int(self.server in self._listeners and self._keyspaces.has_started),
+            READY_WORKERS: int(self.server in self._listeners and self._keyspaces.dispatcher.has_started),
             "kvorum_grpc_proxy_endpoint_changes_total": self.upstream.endpoint_changes,
             "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving and self._prober.is_ready),
             "kvorum_log_dropped_lines_total": dropped_lines(),

@@ -113,9 +113,9 @@ class Services:
             logger,
             self._member_list() if config.advertise_client_url else None,
         )
-        backend = keyspaces.default
+        backend = keyspaces.routes.default
         self.unary, self.streams = {path: backend.unary[path] for path in UNARY_PATHS}, backend.streams
-        self.scanner = ClientScanner(pools.renewals, lambda: ProxyWatches(keyspaces.hubs))
+        self.scanner = ClientScanner(pools.renewals, lambda: ProxyWatches(keyspaces.routes.hubs))
         self._stop_callbacks: list[Callable[[], None]] = [keyspaces.stop, self.scanner.close]
         """Close long-lived streams at shutdown, so that their clients reconnect elsewhere."""
         self.reload: Callable[[], None] = lambda: None
@@ -125,13 +125,15 @@ class Services:
 
         if worker.namespaces is not None:
             if status is not None:
-                keyspaces.new_reporter = partial(Reporter, scanner=self.scanner, status=status, logger=logger)
+                keyspaces.connections.new_reporter = partial(
+                    Reporter, scanner=self.scanner, status=status, logger=logger
+                )
             callers, tracker = self.callers.for_keyspace(""), UsageTracker(upstream, spawn, logger)
             tenancy = TenantService(worker, tenants, tokens, callers, keyspaces, self._operator, tracker)
             backend.unary[AUTHENTICATE] = tenancy.authenticate
             backend.unary[LEASE_REVOKE] = tenancy.guard_revoke(backend.unary[LEASE_REVOKE])
-            self.unary = {path: keyspaces.unary(path) for path in UNARY_PATHS}
-            self.streams = {path: keyspaces.stream(path) for path in backend.streams}
+            self.unary = {path: keyspaces.dispatcher.unary(path) for path in UNARY_PATHS}
+            self.streams = {path: keyspaces.dispatcher.stream(path) for path in backend.streams}
             self._stop_callbacks.append(tenancy.stop)
             if config.namespaces_file:
                 self.reload, self.reload_error = tenancy.reload, lambda: tenancy.reload_error

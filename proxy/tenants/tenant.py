@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, Final
 
 from kvorum.base.protocol import methods as paths
-from kvorum.base.protocol.releases import is_release
+from kvorum.base.protocol.request_kinds import is_release
 from kvorum.base.tenancy.limit_errors import over_limit_text
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
 from kvorum.base.wire.admission.rejections import Reason, reject

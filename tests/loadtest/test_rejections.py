@@ -13,7 +13,7 @@ import pytest
 from kvorum import errors
 from kvorum.base.net.listeners import bind_tcp
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.releases import MAY_RELEASE
+from kvorum.base.protocol.request_kinds import MAY_RELEASE
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.wire import server
 from kvorum.base.wire.admission.gate import Gate

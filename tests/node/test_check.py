@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvorum import errors
-from kvorum.base.protocol.releases import is_read_only
+from kvorum.base.protocol.request_kinds import is_read_only
 from kvorum.errors import ApiError, Status
 from kvorum.node import check
 from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest

@@ -23,7 +23,7 @@ from kvorum.base.protocol.methods import (
     TXN,
     WATCH,
 )
-from kvorum.base.protocol.releases import MAY_RELEASE
+from kvorum.base.protocol.request_kinds import MAY_RELEASE
 from kvorum.base.wire.admission.accounts import Account
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.call import ServerCall

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.releases import is_read_only
+from kvorum.base.protocol.request_kinds import is_read_only
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.wire.call import ServerCall

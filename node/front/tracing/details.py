@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError, Message
 
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.releases import is_read_only
+from kvorum.base.protocol.request_kinds import is_read_only
 from kvorum.node.links.request_text import MAX_KEY_BYTES
 from kvorum.pb.rpc_pb2 import (
     CompactionRequest,

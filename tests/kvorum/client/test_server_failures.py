@@ -11,7 +11,7 @@ from kvorum.client.retry import Action, classify
 from kvorum.node.front.auth.passwords import TOO_LONG
 from kvorum.node.front.services.maintenance import UNKNOWN_METHOD
 from kvorum.pb.rpc_pb2 import AlarmRequest, StatusRequest
-from kvorum.proxy.keyspaces.service import ROUTE_CHANGED
+from kvorum.proxy.keyspaces.routes import ROUTE_CHANGED
 from kvorum.proxy.tenants.tenants import NOT_LOADED
 from kvorum.proxy.tenants.tokens import NOT_CHECKED
 from loadtest.harness.launcher import Kind

@@ -35,8 +35,8 @@ def service_with_outdated_revocations(upstream):
     service = KeyspaceService(
         config, 0, None, Operator(upstream, "", MUTED), None, Callers(), tenants, pools, Mock(), MUTED, None
     )
-    service.is_used = service._home.holds_calls = True
-    service._home.read_after = upstream.interruptions - 1
+    service.dispatcher.has_keyspace_tenants = service.connections.home.holds_calls = True
+    service.connections.home.read_after = upstream.interruptions - 1
     return service
 
 
@@ -55,7 +55,7 @@ def test_require_leader_write_is_held_at_a_standby_and_fails_without_a_leader(re
                 await skip(TICK_S)
             call = Mock(peer=Peer("", "agent", b"certificate"))
             head = Mock(path=PUT, authority="proxy", metadata={"hasleader": ("true",)}, timeout_s=None)
-            service.unary(PUT)(call, head, b"")
+            service.dispatcher.unary(PUT)(call, head, b"")
             assert [failure.args for failure in call.fail.call_args_list] == ([] if is_held else [errors.NO_LEADER])
             assert PUT not in member.calls
 
@@ -70,13 +70,13 @@ def test_held_release_is_sent_only_if_its_certificate_is_not_revoked(disconnects
         """The second fake member stands in for the proxy's listener."""
         service, server = service_with_outdated_revocations(upstream), front._server
         server.denial_of, service._callers.check_clients = service._callers.denial_of, server.check_clients
-        send = service.default.unary[DELETE_RANGE] = Mock()
-        held = service._keyspaces[""].held
+        send = service.routes.default.unary[DELETE_RANGE] = Mock()
+        held = service.routes.keyspaces[""].held
 
         def dispatch(call, _path, message):
             call.peer.certificate = b"own"
             head = Mock(path=DELETE_RANGE, authority="proxy", metadata={}, timeout_s=None)
-            service.unary(DELETE_RANGE)(call, head, message)
+            service.dispatcher.unary(DELETE_RANGE)(call, head, message)
 
         front.on_call, channel = dispatch, Channel(front.address)
         channel.call(PUT, DeleteRangeRequest(key=b"k").SerializeToString(), UnaryResult())
@@ -85,7 +85,10 @@ def test_held_release_is_sent_only_if_its_certificate_is_not_revoked(disconnects
             await channel.close()
             await poll_until(lambda: not any(client.peer.certificate for client in server.clients))
 
-        service._home.revoked, service._home.read_after = frozenset({revoked}), upstream.interruptions
+        service.connections.home.revoked, service.connections.home.read_after = (
+            frozenset({revoked}),
+            upstream.interruptions,
+        )
         service._on_revoked()
         held.release()
         assert (send.called, held.size_bytes) == (is_sent, 0)
@@ -122,12 +125,12 @@ def test_new_connection_that_awaits_its_rejection_does_not_reset_the_backoff(mon
 @with_members(1)
 async def test_renamed_cluster_keeps_its_revocations_until_its_first_poll(upstream, _member):
     service = service_with_outdated_revocations(upstream)
-    service._surveys[(), None] = Mock(groups={}), Mock()
-    service._new_cluster = lambda entry: Mock(entry=entry, copies={})
-    service._entries = {"old": ClusterEntry("old", ())}
-    service._connect()
-    service._clusters["old"].revoked = frozenset({b"digest"})
-    service._entries = {"new": ClusterEntry("new", ())}
-    service._connect()
+    service.connections._surveys[(), None] = Mock(groups={}), Mock()
+    service.connections._new_cluster = lambda entry: Mock(entry=entry, copies={})
+    service.connections._entries = {"old": ClusterEntry("old", ())}
+    service.connections._connect()
+    service.connections.clusters["old"].revoked = frozenset({b"digest"})
+    service.connections._entries = {"new": ClusterEntry("new", ())}
+    service.connections._connect()
     assert service._callers.revoked == {b"digest"}
     service.probers[0].close()

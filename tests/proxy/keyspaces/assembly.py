@@ -8,6 +8,7 @@ from kvorum.errors import ApiError
 from kvorum.pb.operator_pb2 import CatalogEntry, Settings
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.keyspaces.catalog import CatalogTenants
+from kvorum.proxy.keyspaces.cluster import PollState
 from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.tenants.shares import SharePool
@@ -92,5 +93,5 @@ def connection(common_name, certificate):
 
 def cluster(**fields):
     """A Cluster whose latest poll found no keyspace."""
-    defaults = {"copies": {}, "error": "", "has_been_read": True, "has_no_catalog": False}
+    defaults = {"copies": {}, "poll_state": PollState.SUCCEEDED, "has_been_read": True, "has_no_catalog": False}
     return SimpleNamespace(**defaults | fields, is_outdated=lambda _name, _since: False)

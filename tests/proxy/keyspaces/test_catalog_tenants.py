@@ -13,6 +13,7 @@ from kvorum.base.wire.tls.guard import certificate_digest
 from kvorum.errors import CERTIFICATE_REVOKED as REVOKED
 from kvorum.errors import ApiError
 from kvorum.proxy.callers.resolver import OTHER_KEYSPACE, SPARE_ASSIGNMENTS, TOO_MANY_AUTHORITIES
+from kvorum.proxy.keyspaces.cluster import PollState
 from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_LINEAGE, REASSIGNED
 from tests.node.raft.peers.certificates import Authority
 from tests.proxy.keyspaces.assembly import Client, Proxy, cluster, connection, copy
@@ -127,13 +128,13 @@ def test_keyspace_that_may_have_moved_to_an_unreachable_cluster_keeps_its_client
         return proxy.find("cn")
 
     async def run():
-        east, west = cluster(copies={"a": [copy(common_names=["cn"])]}), cluster(error="connection refused")
+        east, west = cluster(copies={"a": [copy(common_names=["cn"])]}), cluster(poll_state=PollState.FAILED)
         catalog = proxy.catalog(east=east, west=west)
         catalog.update(["a"])
         east.copies.clear()
         catalog.update(["a"])
         assert await tenant_after_recheck() == "a"
-        west.error = ""
+        west.poll_state = PollState.SUCCEEDED
         assert await tenant_after_recheck() == "rest"
 
     asyncio.run(run())
@@ -142,7 +143,7 @@ def test_keyspace_that_may_have_moved_to_an_unreachable_cluster_keeps_its_client
 @pytest.mark.parametrize("has_no_catalog", [False, True])
 def test_default_tenant_waits_for_an_unread_cluster_unless_it_has_no_catalog(proxy, has_no_catalog):
     async def run():
-        west = cluster(error="error", has_been_read=False, has_no_catalog=has_no_catalog)
+        west = cluster(poll_state=PollState.FAILED, has_been_read=False, has_no_catalog=has_no_catalog)
         proxy.catalog(east=cluster(), west=west).set_progress(knows_all_clusters=True)
 
     proxy.load(DEFAULT)

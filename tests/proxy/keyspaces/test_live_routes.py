@@ -31,7 +31,7 @@ from kvorum.pb.rpc_pb2 import (
     WatchResponse,
 )
 from kvorum.pb.usage_pb2 import UsageRequest
-from kvorum.proxy.keyspaces.service import CONFIRM_S
+from kvorum.proxy.keyspaces.dispatch import CONFIRM_S
 from kvorum.tools.source.catalog import CREATE
 from kvorum.tools.source.operator_client import CHANGE
 from loadtest.harness.deployment import running_deployment, tenant

@@ -13,8 +13,9 @@ from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.shared import open_shared, remove_unmapped
 from kvorum.proxy.forward.pools import Pools
-from kvorum.proxy.keyspaces import service
+from kvorum.proxy.keyspaces import routes, service
 from kvorum.proxy.keyspaces.backend import Backend
+from kvorum.proxy.keyspaces.cluster import PollState
 from kvorum.proxy.tenants.routing import Copy, Route
 from kvorum.proxy.watch.hub import WatchHub
 from tests.fakes import pool_on
@@ -40,11 +41,11 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
         keyspaces = service.KeyspaceService(
             config, 0, str(tmp_path), operator, None, callers, Mock(), pools, Mock(), Mock(), None
         )
-        cluster = keyspaces._clusters["c"] = Mock(error="", copies={}, budget=None)
-        keyspaces._find(None, None, False)
-        for lineage in range(1, service.SWEEP_BACKENDS + 11):
+        cluster = keyspaces.connections.clusters["c"] = Mock(poll_state=PollState.SUCCEEDED, copies={}, budget=None)
+        keyspaces.dispatcher._find(None, None, False)
+        for lineage in range(1, routes.SWEEP_BACKENDS + 11):
             cluster.copies["a"] = [Copy(Route("c", 1, lineage, lineage, 1), CatalogEntry.ACTIVE, 1)]
-            keyspaces._route_all()
+            keyspaces.routes.update()
             await asyncio.sleep(0)
         return sum(isinstance(obj, WatchHub) for obj in gc.get_objects()) - before
 

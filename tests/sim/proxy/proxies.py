@@ -98,7 +98,7 @@ class SimulatedProxy:
         await proxy.stop()
 
     def _check_watches(self) -> None:
-        check_invariants([hub for _, hub in self._proxy.services.keyspaces.hubs])
+        check_invariants([hub for _, hub in self._proxy.services.keyspaces.routes.hubs])
 
     def _tick(self) -> None:
         self._proxy.services.pool.tick()

@@ -4,7 +4,7 @@ from collections import defaultdict
 from math import frexp, inf
 from typing import Final
 
-from kvorum.base.protocol.releases import is_release
+from kvorum.base.protocol.request_kinds import is_release
 from kvorum.base.wire.admission.accounts import CALL_BYTES, REJECT, SMALL_BYTES, WAIT, Account
 from kvorum.base.wire.admission.rejections import Reason
 from kvorum.base.wire.admission.shedding import MIN_CALLS, InputDelay, Shedder

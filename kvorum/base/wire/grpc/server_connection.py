@@ -5,7 +5,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, Final
 
-from kvorum.base.protocol.releases import is_probe
+from kvorum.base.protocol.request_kinds import is_probe
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.admission.accounts import (
     CALLS,
