@@ -10,7 +10,7 @@ from typing import cast
 from kvorum.base.wire.exchange import Exchange
 from kvorum.base.wire.http1.connection import Http1Connection
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.server import peer_of
+from kvorum.base.wire.transport.connection_info import peer_of
 from kvorum.base.wire.transport.sockets import set_tcp_options
 
 Serve = Callable[[Exchange], None]

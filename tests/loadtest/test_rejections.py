@@ -16,6 +16,7 @@ from kvorum.base.protocol import methods
 from kvorum.base.protocol.request_kinds import MAY_RELEASE
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.wire import server
+from kvorum.base.wire.accepted_protocol import AcceptedProtocol
 from kvorum.base.wire.admission.gate import Gate
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject, rejections
@@ -254,7 +255,7 @@ def shedding_proxy(stub):
     stub.patch(server, "_DISMISS_AFTER_S", 0)
     stub.patch(stub.server, "is_shedding", True)
     stub.patch(stub.server, "resets_backoff", True)
-    stub.count(server.AcceptedProtocol, "_dismiss", attempts=1)
+    stub.count(AcceptedProtocol, "_dismiss", attempts=1)
 
 
 def interrupting(interrupt):

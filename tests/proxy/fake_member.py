@@ -15,9 +15,10 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.base.wire.routes import CancelReason
-from kvorum.base.wire.server import GrpcProtocol, Server
+from kvorum.base.wire.server import Server
 from tests import virtual_time
 
 LIMITS = ClientLimits(

@@ -11,7 +11,7 @@ from kvorum.base.wire.exchange import Exchange, Request
 from kvorum.base.wire.http1.connection import Http1Connection
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.peer import Session
-from kvorum.base.wire.server import peer_of
+from kvorum.base.wire.transport.connection_info import peer_of
 from kvorum.server.console.files import ServerKind, files, redirect_browser, send_file
 
 HOST: Final = "127.0.0.1"

@@ -14,8 +14,9 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.base.telemetry.series import MetricValues
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.base.wire.peer import Peer, Session
-from kvorum.base.wire.server import ClientProtocol, GrpcProtocol, Server
+from kvorum.base.wire.server import ClientProtocol, Server
 from kvorum.base.wire.transport.linger import has_unread_input, undelivered_bytes
 from kvorum.pb.clients_pb2 import ClientInfo, ClientQuery, ProxyReport, ServerProcess, WatchInfo
 from kvorum.server.clients.certificates import ClientCertificates

@@ -18,11 +18,13 @@ from typing import TYPE_CHECKING, Final, cast
 
 from kvorum.base.net.listeners import BACKLOG, listen_error, strip_ipv4_mapping
 from kvorum.base.telemetry.log import Level, Logger
+from kvorum.base.wire.accepted_protocol import AcceptedProtocol
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
-from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, AcceptedProtocol, Server, peer_of
+from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
 from kvorum.base.wire.tls.guard import Certificate
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
+from kvorum.base.wire.transport.connection_info import peer_of
 from kvorum.errors import Code
 from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.config import PeerTls

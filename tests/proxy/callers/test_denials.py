@@ -13,8 +13,9 @@ from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.upstream.interfaces import CLIENT_DENIED, client_fields, is_denied
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.wire.client import Channel
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.base.wire.peer import Session
-from kvorum.base.wire.server import DENIED_S, GrpcProtocol
+from kvorum.base.wire.server import DENIED_S
 from kvorum.proxy.forward.upstream_share import WINDOW_BYTES, UpstreamShare
 from kvorum.proxy.keyspaces.cluster import Cluster
 from kvorum.proxy.keyspaces.held_calls import HeldCalls

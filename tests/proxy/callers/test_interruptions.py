@@ -15,8 +15,8 @@ from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.stall import TICK_S
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.base.wire.peer import Peer
-from kvorum.base.wire.server import GrpcProtocol
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.keyspaces.service import KeyspaceService

@@ -11,8 +11,9 @@ import pytest
 
 from kvorum.base.protocol.methods import WATCH
 from kvorum.base.wire.grpc.fan_out import write_each
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.base.wire.http2 import frames
-from kvorum.base.wire.server import GrpcProtocol, Server
+from kvorum.base.wire.server import Server
 from kvorum.base.wire.transport.socket_transport import SocketTransport
 from kvorum.errors import PERMISSION_DENIED
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchCreateRequest, WatchRequest
@@ -77,7 +78,8 @@ class Fleet:
         world = self.world = ProxyWorld()
         self.soon = []
         loop = SimpleNamespace(call_soon=self.soon.append)
-        monkeypatch.setattr("kvorum.base.wire.server.asyncio", SimpleNamespace(get_running_loop=lambda: loop))
+        for module in ("server", "grpc.server_protocol"):
+            monkeypatch.setattr(f"kvorum.base.wire.{module}.asyncio", SimpleNamespace(get_running_loop=lambda: loop))
         streams = {WATCH: partial(world.hub.open_stream, world.resolve)}
         self.server = Server(unary={}, streams=streams, pool=world.pools.memory)
         self.clients = [Client(self) for _ in range(CLIENTS)]

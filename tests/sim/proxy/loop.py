@@ -13,10 +13,11 @@ from functools import partial
 from unittest.mock import patch
 
 from kvorum.base.upstream.endpoints import Endpoint
+from kvorum.base.wire.accepted_protocol import AcceptedProtocol
 from kvorum.base.wire.admission.accounts import Account
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.client_protocol import ClientProtocol
-from kvorum.base.wire.server import AcceptedProtocol, GrpcProtocol
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.proxy.forward.calls import Relay
 from tests.sim.clock import MemberClock, Scheduler
 from tests.sim.proxy.sockets import Host

@@ -18,12 +18,12 @@ from kvorum.base.wire.grpc.calls import ClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.grpc.server_calls import UnaryCall
 from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.connection import Connection
 from kvorum.base.wire.http2.frames import ErrorCode
 from kvorum.base.wire.limits import KIB, ClientLimits, ServerLimits
 from kvorum.base.wire.routes import ServerShared, StreamOpen, UnaryHandler
-from kvorum.base.wire.server import GrpcProtocol
 from tests.fakes import pool_on
 from tests.kvorum.base.wire.serving import echo
 

@@ -229,7 +229,7 @@ def test_idle_timeout_does_not_close_connection_while_handler_is_working(site: S
 def test_stalled_client_is_disconnected_after_the_timeout(
     octets: bytes, loop: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum.base.wire.server._TICK_S", 0.01)
+    monkeypatch.setattr("kvorum.base.wire.server.TICK_S", 0.01)
     limits = ServerLimits(preface_timeout_s=0.01, http1_idle_timeout_s=0.01)
     with Serving(http1=Site(), limits=limits, loop=loop) as serving, connect(serving) as connection:
         connection.sendall(octets)

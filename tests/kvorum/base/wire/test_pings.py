@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.base.net.ping import NOT_READY, PING, READY
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
-from kvorum.base.wire import server as module
+from kvorum.base.wire import accepted_protocol as module
 from kvorum.base.wire.client import Channel, RpcError
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.server import Server

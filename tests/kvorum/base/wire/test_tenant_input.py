@@ -10,10 +10,11 @@ from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
+from kvorum.base.wire.grpc.server_protocol import TOO_MANY_CONNECTIONS, GrpcProtocol
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ClientLimits
-from kvorum.base.wire.server import TOO_MANY_CONNECTIONS, GrpcProtocol, Server
+from kvorum.base.wire.server import Server
 
 PATH, STREAM = "/test.Service/Method", "/test.Service/Stream"
 

@@ -17,8 +17,9 @@ from kvorum.base.wire.admission.shedding import (
     MIN_CALLS,
     InputDelay,
 )
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.base.wire.http2 import frames, hpack
-from kvorum.base.wire.server import GrpcProtocol, Server
+from kvorum.base.wire.server import Server
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code
 from kvorum.pb import rpc_pb2 as rpc
 from tests import virtual_time

@@ -16,9 +16,10 @@ from kvorum.base.wire.admission.accounts import CONNECTION_BYTES, CONNECTIONS
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
 from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.limits import KIB, MIB, ServerLimits
-from kvorum.base.wire.server import GrpcProtocol, Server
+from kvorum.base.wire.server import Server
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import WatchRequest
 from tests.fakes import Clock
