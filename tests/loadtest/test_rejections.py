@@ -18,6 +18,7 @@ from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.wire import server
 from kvorum.base.wire.accepted_protocol import AcceptedProtocol
 from kvorum.base.wire.admission.gate import Gate
+from kvorum.base.wire.admission.input_budget import InputBudget
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject, rejections
 from kvorum.base.wire.admission.wait_queue import WaitQueue
@@ -167,11 +168,11 @@ def missed_deadlines(stub):
 
 def stalled_request(stub):
     def track(holder, _size_bytes):
-        if isinstance(holder, ServerConnection):
+        if isinstance(holder, InputBudget):
             stub.loop.call_soon(drop_backlogs, holder)
 
     stub.patch(stub.pool.output, "track", track)
-    stub.count(ServerConnection, "_reject_request")
+    stub.count(InputBudget, "_reject_request")
 
 
 def drop_backlogs(holder):
@@ -213,7 +214,7 @@ def stream_limit(stub):
 def unfinished_messages(stub):
     """Only a message in several frames is buffered, so the client's key is long."""
     stub.patch(stub.server.limits, "unfinished_bytes", 0)
-    stub.count(ServerConnection, "_fail_request")
+    stub.count(InputBudget, "_fail_request")
 
 
 def message_size(stub):

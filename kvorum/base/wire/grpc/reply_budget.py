@@ -125,7 +125,7 @@ class ReplyBudget:
 
     @property
     def max_unchecked_bytes(self) -> int:
-        """A larger reply needs `has_capacity`."""
+        """The size of the largest reply that may be sent without a call of `has_capacity`."""
         return SMALL_BYTES if self.output.ledger.is_short else LARGE_REPLY_BYTES
 
     def has_capacity(self, client: Hashable, call: ServerCall, size_bytes: int) -> bool:
@@ -144,7 +144,7 @@ class ReplyBudget:
         return self._fits_medium(client, connection, account)
 
     def can_share(self, client: Hashable, call: ServerCall, body: bytes) -> bool:
-        """`has_capacity` for a shared body. One that other calls are still sending takes no more memory, unless this
+        """Whether a shared body may be sent. One that other calls are still sending takes no more memory, unless this
         call needs its own copy."""
         if len(body) <= self.max_unchecked_bytes:
             return True
@@ -152,7 +152,7 @@ class ReplyBudget:
         return is_held or self.may_send(client, call, len(body))
 
     def send_shared(self, client: Hashable, call: ServerCall, prefix: bytes, body: bytes) -> None:
-        """`reply_shared` and `track_reply` in one."""
+        """Replies as `reply_shared` does, and charges for the reply. A body that several calls send counts once."""
         if not _takes_views(call):
             reply_shared(call, prefix, body)
             self.track_reply(client, call, len(body))
@@ -213,7 +213,7 @@ class ReplyBudget:
         return self._unsent.get((client, call.connection), {}).get(call, 0) if isinstance(call, UnaryCall) else 0
 
     def may_send(self, client: Hashable, call: ServerCall, size_bytes: int) -> bool:
-        """`has_capacity`, for a call that may have a reservation."""
+        """Whether a reply that is already built fits the call's reservation, or else passes `has_capacity`."""
         reserved_bytes = self.reserved_for(client, call)
         return size_bytes <= MAX_GROWTH * reserved_bytes or self.has_capacity(client, call, size_bytes)
 
@@ -227,7 +227,7 @@ class ReplyBudget:
         return True
 
     def track_reply(self, client: Hashable, call: Reader, size_bytes: int, reserved_bytes: int = 0) -> None:
-        """A reply, or its first part, has been written to the call: it counts for the client until it has left. A
+        """Counts a reply, or its first part, for the client from when it is written to the call until it has left. A
         stream whose next messages are buffered elsewhere counts from its start, with `reserved_bytes` on top."""
         self.output.charge(call.account, size_bytes)
         if isinstance(call, UnaryCall | ServerStream) and not call.local_closed:
@@ -259,10 +259,10 @@ class ReplyBudget:
         else:
             has_priority = True
         if has_priority:
-            is_read = not connection.has_unread_replies(CLIENT_BYTES + MEDIUM_REPLY_BYTES)
+            is_read = not connection.unread_replies.exceed(connection, CLIENT_BYTES + MEDIUM_REPLY_BYTES)
             return is_read and self.output.fits(account, REJECT, self._all_expected_bytes)
         # A client with several reads in flight nearly always has a reply unsent, although it keeps up.
-        is_keeping_up = not connection.has_unread_replies(MEDIUM_REPLY_BYTES - expected_bytes - 1)
+        is_keeping_up = not connection.unread_replies.exceed(connection, MEDIUM_REPLY_BYTES - expected_bytes - 1)
         return (is_keeping_up and self.output.fits(account, WAIT, self._reserved_bytes)) or self._fits(
             client, connection, account
         )
@@ -273,7 +273,8 @@ class ReplyBudget:
         )
 
     def _fits(self, client: Hashable, connection: ServerConnection | None, account: Account) -> bool:
-        """A connection with nothing unsent does not wait for the slow readers of its tenant."""
+        """Whether a large reply fits the client's limit and the pool. A connection with nothing unsent has a higher
+        limit, so that it does not wait for the slow readers of its tenant."""
         max_bytes = CLIENT_BYTES if (client, connection) in self._unsent else 2 * CLIENT_BYTES
         return self._unsent_bytes[client] < max_bytes and self.output.fits(account, WAIT, self._reserved_bytes)
 
@@ -308,8 +309,11 @@ class ReplyBudget:
         return None
 
     def _admit(self) -> None:
-        """A read that starts may finish or wait again at once, which calls this again. That call only repeats the loop,
-        because recursion would be as deep as the queue is long."""
+        """Starts the waiting reads that fit.
+
+        A read that starts may finish or wait again at once, which calls this again. That call only repeats the loop,
+        because recursion would be as deep as the queue is long.
+        """
         self._must_admit = True
         if self._is_admitting:
             return
@@ -380,6 +384,6 @@ def _takes_views(call: ServerCall) -> bool:
 
 
 def _move_to_end(queues: dict[Any, Any], key: Hashable) -> None:
-    """An empty queue is removed."""
+    """Moves a queue to the end of the round-robin order, or removes it if it is empty."""
     if queue := queues.pop(key, None):
         queues[key] = queue

@@ -150,7 +150,7 @@ class UnaryCall(Stream, ServerCall):
             self._send_piece(codec.frame_gzip(message) if self.head.gzip else codec.frame(message), True)
 
     def begin_reply(self, size_bytes: int) -> bool:
-        """gzip needs the whole message."""
+        """Begins a reply in pieces. Returns False if it will be compressed, because gzip needs the whole message."""
         if self.local_closed or self.tail is not None:
             return True
         if self.head.gzip and self.connection.may_compress(size_bytes):
@@ -210,7 +210,7 @@ class UnaryCall(Stream, ServerCall):
 
     @property
     def deadline_at(self) -> float:
-        """Only while it has a `slot`."""
+        """The time of the call's deadline. It is valid only while the call has a `slot`."""
         return self.slot / SLOTS_PER_S - self.route.grace_s
 
     def end(self, code: int, text: str) -> None:
@@ -233,12 +233,12 @@ class UnaryCall(Stream, ServerCall):
     def _buffer_message(
         self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool
     ) -> None:
-        """Slow path for a fragmented, compressed or invalid message."""
+        """Buffers a fragmented, compressed or invalid message, and delivers it once it is whole and has its memory."""
         if self.local_closed or self.tail is not None:
             return
         if self.reader is None:
             self.reader = codec.MessageReader(connection.limits.message_bytes, gzip=self.head.gzip)
-        if not connection.buffer_input(self, memoryview(data)[start:end]):
+        if not connection.input_budget.buffer(self, memoryview(data)[start:end]):
             return
         reader = self.reader
         try:
@@ -257,7 +257,7 @@ class UnaryCall(Stream, ServerCall):
             self._deliver(connection)
 
     def wait_for_grant(self, size_bytes: int | None = None) -> None:
-        """Does nothing for a small request, or one that already waits or has its grant."""
+        """Makes a large request wait for a memory grant, unless it already waits or has one."""
         reader = self.reader
         assert reader is not None
         waiters, waiting = self.connection.shared.pool.waiters, self.connection.windows.waiting
@@ -278,7 +278,7 @@ class UnaryCall(Stream, ServerCall):
             self._deliver(connection)
         else:
             connection.send_control(connection.windows.grant_request(self, self.reader.missing_bytes))
-            pool.output.track(connection, 0)
+            pool.output.track(connection.input_budget, 0)
         connection.on_granted()
         return True
 
@@ -289,7 +289,8 @@ class UnaryCall(Stream, ServerCall):
         waiters.remove(self)
 
     def _deliver(self, connection: "ServerConnection") -> None:
-        """Decompresses only now, so that a waiting message takes no more memory than flow control has allowed."""
+        """Passes the buffered message to the handler. It is decompressed only now, so that a waiting message takes no
+        more memory than flow control has allowed."""
         reader, self.reader = self.reader, None
         assert reader is not None
         connection.on_input_freed(self, reader.held_bytes)
@@ -321,7 +322,7 @@ class UnaryCall(Stream, ServerCall):
         self.route.handler(self, self.head, message)
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:
-        """END_STREAM came with headers or trailers."""
+        """Ends a request whose END_STREAM came with headers or trailers."""
         self._buffer_message(connection, b"", 0, 0, True)
 
     def on_aborted(self, connection: "ServerConnection", reason: CancelReason, code: int = Code.CANCELLED) -> None:
@@ -516,7 +517,7 @@ class ServerStream(Stream):
                 if end_stream:
                     self._deliver_buffered(True)
                 return
-        if connection.buffer_input(self, memoryview(data)[start:end]):
+        if connection.input_budget.buffer(self, memoryview(data)[start:end]):
             self._deliver_buffered(end_stream)
 
     def on_end_without_data(self, connection: "ServerConnection") -> None:

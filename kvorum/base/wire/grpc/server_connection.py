@@ -1,6 +1,6 @@
 """The server's side of one gRPC connection, without I/O: requests to handlers, replies to octets."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import lru_cache
 from struct import Struct
 from typing import Any, Final
@@ -14,13 +14,11 @@ from kvorum.base.wire.admission.accounts import (
     INPUT,
     REJECT,
     REQUEST_COPIES,
-    SMALL_BYTES,
     STREAM_BYTES,
-    WAIT,
     Account,
 )
 from kvorum.base.wire.admission.gate import Gate
-from kvorum.base.wire.admission.output import Backlog
+from kvorum.base.wire.admission.input_budget import InputBudget
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.shedding import DELAY_PING
 from kvorum.base.wire.deadlines import SLOTS_PER_S
@@ -29,6 +27,7 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.codec import DEADLINE_TEXT
 from kvorum.base.wire.grpc.head import Head, Rejection
 from kvorum.base.wire.grpc.server_calls import REPLY_BLOCK, ServerStream, UnaryCall
+from kvorum.base.wire.grpc.unread_replies import UnreadReplies
 from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.http2.connection import Connection
 from kvorum.base.wire.http2.exchange import DiscardedRequest, Http2Exchange, RequestBodies
@@ -71,30 +70,25 @@ RETIRE_GRACE_S: Final = 5.0
 OpenStream = UnaryCall | ServerStream | Http2Exchange | DiscardedRequest
 """The kinds of stream that a server's connection has."""
 
-_RECOUNT_S_PER_STREAM: Final = 1e-5
-"""A count over all streams is reused for this long, so that counting takes a few percent of the time at most."""
-
 
 class ServerConnection(Connection):
-    """Parses and sends. Flood budgets, window sizing, keep-alive and the header cache are objects of their own, none of
-    which refers back to the connection."""
+    """Parses requests and sends responses. Flood budgets, window sizing, keep-alive, the header cache and the
+    accounting of input and unread responses are objects of their own, none of which refers back to the connection."""
 
     __slots__ = (
         "_bodies",
-        "_buffered_bytes",
         "_congested_bytes",
-        "_head_bytes",
-        "_largest_reply",
-        "_reply_backlog",
         "direct_write_flush_count",
         "fast_reply_limit",
         "gate",
+        "input_budget",
         "is_relay",
         "keepalive",
         "peer",
         "shared",
         "time_share",
         "transport",
+        "unread_replies",
     )
 
     limits: ServerLimits
@@ -103,29 +97,24 @@ class ServerConnection(Connection):
         self.shared = shared
         self.peer = peer
         self.time_share: TimeShare | None = None
-        """Its tenant's, if the server has tenants."""
+        """The time share of the connection's tenant, if the server has tenants."""
         self.transport: SocketTransport | None = None
         """For frames that bypass `out`; None once the connection is closed."""
         self.direct_write_flush_count = 0
         """The server's `flush_count` at the last direct write."""
         self.fast_reply_limit = 0
         """The largest DATA for the response fast path: 0 until the first block is sent, then the peer's frame size."""
-        self._largest_reply: Stream | None = None
-        """The unary call that had the most bytes queued when one was last written to."""
+        self.unread_replies = UnreadReplies()
         self._congested_bytes = 0
         """Written by streams since the socket became full."""
-        self._reply_backlog = (0.0, 0)
         self.is_relay = False
         """Whether the client has announced that it is a proxy. Anyone may, so the memory pool still bounds it."""
         self._bodies = RequestBodies()
         self.keepalive = Keepalive(shared.limits, now)
         self.gate = Gate(peer.session.account)
-        self._buffered_bytes = 0
-        """All input that its streams have had to buffer, which shows their progress."""
-        self._head_bytes = 0
-        """What its account is charged for the header cache."""
         window_bytes = shared.pool.first_window_bytes(shared.limits.connection_window_bytes)
         super().__init__(shared.limits, wake, now, shared.parse_head, window_bytes)
+        self.input_budget = InputBudget(shared.pool, shared.limits, self.gate, self.streams, self.windows)
 
     # For handlers.
 
@@ -142,7 +131,7 @@ class ServerConnection(Connection):
         self._flood.is_trusted = True
 
     def may_compress(self, size_bytes: int) -> bool:
-        """gRPC lets any message of a gzip call go uncompressed."""
+        """Whether a message is small enough to compress. gRPC lets any message of a gzip call go uncompressed."""
         return size_bytes <= (MAX_GZIP_BYTES if self.time_share is None else _MAX_TENANT_GZIP_BYTES)
 
     def reject(self, text: str) -> None:
@@ -179,7 +168,8 @@ class ServerConnection(Connection):
             return
         if stream.route.is_write:
             code, text = undelivered_response(text)
-        is_sending, has_status = not stream.remote_closed, bool(stream.tail)
+        is_sending = not stream.remote_closed
+        has_status = bool(stream.tail)
         self._remove_stream(stream)
         self._remember_reset(stream.id)
         block = _trailer_block(code, text, True)
@@ -190,36 +180,13 @@ class ServerConnection(Connection):
         if not has_status:
             stream.on_aborted(self, CancelReason.OVERFLOW, code)
 
-    @property
-    def backlog_bytes(self) -> int:
-        """Queued bytes without the largest reply: one reply of any size does not show that a client has stopped
-        reading, and must not hold up its other calls."""
-        return self.queued_bytes - (self._largest_reply.queued_bytes if self._largest_reply is not None else 0)
-
-    def has_unread_replies(self, max_bytes: int) -> bool:
-        """Whether more than this is queued. A proxy's watch streams do not count: the pool bounds their events, and
-        the catch-ups of some clients must not stop the calls of all others."""
-        if self.queued_bytes <= max_bytes or not self.is_relay:
-            return self.queued_bytes > max_bytes
-        valid_until, reply_bytes = self._reply_backlog
-        if (now := self.shared.clock()) >= valid_until:
-            streams = [stream for stream in self.streams.values() if isinstance(stream, ServerStream)]
-            reply_bytes = self.queued_bytes - sum(stream.queued_bytes for stream in streams if stream.route.is_endless)
-            self._reply_backlog = now + _RECOUNT_S_PER_STREAM * len(self.streams), reply_bytes
-        return reply_bytes > max_bytes
-
-    def send_reply_data(self, call: Stream, data: bytes | memoryview) -> None:
-        self._send(call, data)
-        if call.queued_bytes > self.queued_bytes - self.backlog_bytes:
-            self._largest_reply = call
-
     # For streams, calls and exchanges.
 
     @property
     def streams_may_queue(self) -> bool:
         """Whether streams may write although the socket is full. Large replies keep it full for as long as they last,
         so watches get a share of each write."""
-        return self._largest_reply is not None and self._congested_bytes < self.limits.high_water_bytes
+        return self.unread_replies.largest is not None and self._congested_bytes < self.limits.high_water_bytes
 
     def set_congested(self, congested: bool) -> None:
         self._congested_bytes = 0
@@ -228,6 +195,11 @@ class ServerConnection(Connection):
     def send_reply_headers(self, stream: UnaryCall | ServerStream) -> None:
         block = self._take_first_block() + (_REPLY_BLOCK_GZIP if stream.head.gzip else REPLY_BLOCK)
         self.out.append(frames.frame(frames.HEADERS, frames.END_HEADERS, stream.id, block))
+
+    def send_reply_data(self, call: Stream, data: bytes | memoryview) -> None:
+        self._send(call, data)
+        if call.queued_bytes:
+            self.unread_replies.on_reply_queued(call)
 
     def send_data(self, stream: Stream, data: bytes | memoryview) -> None:
         self._congested_bytes += len(data)
@@ -269,69 +241,10 @@ class ServerConnection(Connection):
             block = self._take_first_block() + block
         self.send_tail(stream, frames.headers(stream.id, block, end_stream=True, max_frame_size=self.peer_max_frame))
 
-    def count_input(self, stream: UnaryCall | ServerStream | Http2Exchange, size_bytes: int) -> bool:
-        """Counts input that a stream buffers. Returns False if the caller must fail the stream."""
-        windows, pool = self.windows, self.shared.pool
-        windows.unfinished_bytes += size_bytes
-        self._buffered_bytes += size_bytes
-        stream.account.charge(size_bytes, INPUT)
-        pool.output.track(self, 0)
-        if windows.unfinished_bytes > self.limits.unfinished_bytes:
-            return False
-        assert stream.reader is not None
-        if isinstance(stream, UnaryCall) and max(stream.reader.held_bytes, stream.reader.plain_bytes) > SMALL_BYTES:
-            return pool.waiters.may_receive(stream, stream.account)
-        return stream.account.fits_session(is_flood=windows.unfinished_bytes > 8 * SMALL_BYTES)
-
     def on_input_freed(self, stream: UnaryCall | ServerStream | Http2Exchange, size_bytes: int) -> None:
+        """Frees the charge and the window of input that a stream no longer buffers."""
         stream.account.charge(-size_bytes, INPUT)
         self.on_delivered(size_bytes)
-
-    def buffer_input(self, stream: UnaryCall | ServerStream, data: memoryview) -> bool:
-        """Buffers part of a message. Over a limit, fails the stream and returns False. That is safe to retry."""
-        assert stream.reader is not None
-        (stream.reader.feed_request if isinstance(stream, UnaryCall) else stream.reader.feed)(data)
-        if self.count_input(stream, len(data)):
-            return True
-        route = stream.route  # RESOURCE_EXHAUSTED for a watch or a login would close a Go client's watches for good
-        if self.windows.unfinished_bytes <= self.limits.unfinished_bytes or route.is_endless or route.keeps_session:
-            self._reject_request(stream, Reason.INPUT_MEMORY)
-        else:
-            self._fail_request(stream, Code.RESOURCE_EXHAUSTED, "grpc: too many unfinished messages on the connection")
-        return False
-
-    def _reject_request(self, stream: UnaryCall | ServerStream, reason: Reason) -> None:
-        self._fail_request(stream, *reject(Reason.STREAM_MEMORY if stream.route.is_endless else reason))
-
-    def _fail_request(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
-        if isinstance(stream, ServerStream):
-            stream.cancel(code, text, CancelReason.BAD_MESSAGE)
-        else:
-            stream.fail(code, text)
-
-    def backlogs(self) -> Iterator[Backlog]:
-        """The half-received requests that only wait for their client."""
-        for call in self._half_received():
-            if call.id not in self.windows.waiting:
-                yield Backlog(call, call.account, self._buffered_bytes, (), self._reject_half_received)
-
-    def _half_received(self) -> list[UnaryCall]:
-        calls = self.streams.values() if self.windows.unfinished_bytes else ()
-        return [call for call in calls if isinstance(call, UnaryCall) and call.reader and not call.remote_closed]
-
-    def _reject_half_received(self) -> None:
-        """The waiting requests of a stalled client would each get a grant in turn, and stall the other clients."""
-        for call in self._half_received():
-            self._reject_request(call, Reason.STALLED_REQUEST)
-
-    @property
-    def must_pause(self) -> bool:
-        """A connection whose responses or granted requests need its input is always read."""
-        return not (self.queued_bytes or self.gate.granted_bytes) and self.gate.must_pause(len(self.streams))
-
-    def _charge_heads(self, size_bytes: int) -> None:
-        self.gate.account.charge(size_bytes - self._head_bytes, CONNECTIONS)
-        self._head_bytes = size_bytes
 
     def wake_throttled(self) -> None:
         self._notify_writable()
@@ -347,7 +260,8 @@ class ServerConnection(Connection):
     # For the shell.
 
     def on_socket_read(self, has_backlog: bool, now: float) -> None:
-        """Precedes `receive`, which may get the input later and in parts."""
+        """Records a read of the socket, and sends a PING if the delay of the input must be measured. Call it before
+        `receive`, which may get the input later and in parts."""
         if self.gate.on_read(has_backlog, now):
             self.send_control(frames.ping(DELAY_PING, ack=False))
 
@@ -358,7 +272,7 @@ class ServerConnection(Connection):
             for stream in [stream for stream in self.streams.values() if isinstance(stream, DiscardedRequest)]:
                 self.stop_request(stream)
         self._flood.tick(self.last_stream_id)
-        self._charge_heads(0 if self.closed else self._heads.size_bytes)
+        self.input_budget.charge_heads(0 if self.closed else self._heads.size_bytes)
         try:
             self.keepalive.tick(self, now)
         except ProtocolViolation as violation:
@@ -366,7 +280,7 @@ class ServerConnection(Connection):
         self._close_endless_streams(now)
 
     def quiet_until(self, now: float) -> float:
-        """After a tick: the time before which no other is needed, unless a call starts or the connection drains."""
+        """Returns the time before which no further tick is needed, unless a call starts or the connection drains."""
         has_recent_call = not self.last_stream_id or self._flood.aged_id != self.last_stream_id
         if has_recent_call or self._bodies.has_served_http:
             return now
@@ -394,8 +308,8 @@ class ServerConnection(Connection):
         return self.keepalive.drain_started_at is not None and self.now <= self.keepalive.drain_started_at
 
     def _close_endless_streams(self, now: float) -> None:
-        """GOAWAY moves no stream. A retired connection closes the endless ones when the other calls have finished, or
-        have had their time. Those go on: a snapshot or a lock's waiter could not resume."""
+        """Closes the endless streams of a retired connection, once its other calls have finished or have had their
+        time. GOAWAY alone moves no stream. The other calls go on: a snapshot or a lock's waiter could not resume."""
         if now < self.keepalive.retire_at or self.accepts_calls:
             return
         streams = self.streams.values()
@@ -406,15 +320,15 @@ class ServerConnection(Connection):
 
     def on_connection_lost(self, text: str) -> None:
         super().on_connection_lost(text)
-        self._charge_heads(0)
+        self.input_budget.charge_heads(0)
         self.transport = None
-        self._largest_reply = None  # its `on_cancel` may refer to this connection
+        self.unread_replies.largest = None  # its `on_cancel` may refer to this connection
 
     # Hooks of the base class.
 
     def _charge_peer_reset(self, stream: Any) -> None:
-        """A rapid reset (CVE-2023-44487) immediately follows its request and wastes the work. A reset after a response,
-        a second, or half of the call's timeout is an ordinary cancellation."""
+        """Charges the flood budget for a rapid reset (CVE-2023-44487), which immediately follows its request and wastes
+        the work. A reset after a response, a second, or half of the call's timeout is an ordinary cancellation."""
         if stream.response_started:
             return
         min_age_s = 1.0
@@ -444,7 +358,7 @@ class ServerConnection(Connection):
 
     def _regulate(self) -> None:
         if not self.windows.is_throttling and self.windows.should_throttle:
-            for call in self._half_received():  # the smaller window applies to all streams
+            for call in self.input_budget.half_received():  # the smaller window applies to all streams
                 call.wait_for_grant()
         super()._regulate()
 
@@ -458,7 +372,8 @@ class ServerConnection(Connection):
         super()._add_connection_window(increment)
 
     def _last_served_id(self) -> int:
-        """A later GOAWAY never raises it (section 6.8), because the peer has retried the higher streams elsewhere."""
+        """Returns the stream id for a GOAWAY. A later GOAWAY never raises it (section 6.8), because the peer has
+        retried the higher streams elsewhere."""
         final_id = self.keepalive.final_stream_id
         return self.last_stream_id if final_id is None else final_id
 
@@ -498,11 +413,16 @@ class ServerConnection(Connection):
         route = None if session.denial else head.route
         if route is None or len(self.streams) >= self.shared.max_streams or self.keepalive.final_stream_id is not None:
             self._on_unrouted_request(stream_id, head, end_stream)
-        elif self.queued_bytes and self._has_too_much_unread() and not self._is_urgent(stream_id, head, data, end):
+        elif (
+            self.queued_bytes
+            and self.unread_replies.block_calls(self)
+            and not self._is_urgent(stream_id, head, data, end)
+        ):
             self._reject_stream(stream_id)
         elif isinstance(route, UnaryRoute):
             route.started += 1
-            gate, timeout_s = self.gate, head.timeout_s
+            gate = self.gate
+            timeout_s = head.timeout_s
             account = self._account_of(head) if route.is_named else gate.account
             if len(self.streams) >= gate.unchecked_calls or account.ledger.used_bytes >= account.ledger.short_bytes:
                 next_frame = self._try_reject(stream_id, head, account, end_stream, data, end)
@@ -540,12 +460,6 @@ class ServerConnection(Connection):
             self._open_stream(stream_id, head, end_stream)
         return end
 
-    def _has_too_much_unread(self) -> bool:
-        """While memory is short, a client that does not read its responses gets no further ones."""
-        if self.is_relay or self.gate.account.fits(WAIT):
-            return self.has_unread_replies(self.limits.queued_bytes + self.queued_bytes - self.backlog_bytes)
-        return self.backlog_bytes > self.limits.turn_bytes
-
     def _is_urgent(self, stream_id: int, head: Head, data: bytes, end: int) -> bool:
         """Whether a call keeps a session or is a health probe. Its response is short, and passes the unread ones."""
         route = head.route
@@ -556,17 +470,19 @@ class ServerConnection(Connection):
         return request_end > 0 and is_probe(route.rpc, data[end + _MESSAGE_OFFSET : request_end])
 
     def _account_of(self, head: Head) -> Account:
-        """A proxy's calls count for their keyspace. Others could choose a path in order to evade their own account."""
+        """Returns the account that a call to a named keyspace is charged to: the keyspace's if the client is a trusted
+        proxy, and otherwise the connection's. Other clients could choose a path in order to evade their account."""
         if not self._flood.is_trusted:
             return self.gate.account
         return self.gate.account.ledger.shared_account(head.path.split("/", 3)[2])
 
     def _single_frame_end(self, stream_id: int, head: Head, data: bytes, end: int) -> int:
-        """The offset after a whole request that follows in one frame; otherwise 0."""
+        """Returns the offset after a whole request that follows in one frame, or 0 if none does."""
         if len(data) - end < frames.HEADER_SIZE or head.content_length is not None:
             return 0
         length, flags, data_id = frames.unpack_head(data, end)
-        size, start = length >> 8, end + frames.HEADER_SIZE
+        size = length >> 8
+        start = end + frames.HEADER_SIZE
         is_whole = (length & 0xFF, flags, data_id) == (frames.DATA, frames.END_STREAM, stream_id)
         fits = size <= min(frames.DEFAULT_FRAME_SIZE, self.windows.connection_window, len(data) - start)
         return start + size if is_whole and fits else 0
@@ -575,7 +491,8 @@ class ServerConnection(Connection):
         self, stream_id: int, head: Head, account: Account, end_stream: bool, data: bytes, end: int
     ) -> int | None:
         """Returns None if the gate admits a unary call, and otherwise the offset of the next frame."""
-        route, request_end = head.route, 0 if end_stream else self._single_frame_end(stream_id, head, data, end)
+        route = head.route
+        request_end = 0 if end_stream else self._single_frame_end(stream_id, head, data, end)
         assert isinstance(route, UnaryRoute)
         is_needed = request_end and route.may_release and not head.gzip
         request = data[end + _MESSAGE_OFFSET : request_end] if is_needed else None
@@ -585,8 +502,11 @@ class ServerConnection(Connection):
     def _reject_call(
         self, stream_id: int, route: Route, reason: Reason, end_stream: bool, end: int, request_end: int
     ) -> int:
-        """Rejections take the time that the admitted calls need. So it opens no stream, and skips a request in a single
-        frame, for which both sides would otherwise send a reset. Returns the offset of the next frame."""
+        """Rejects a unary call without opening a stream, and returns the offset of the next frame.
+
+        Rejections take time from the admitted calls. So a request in a single frame is skipped, for which both sides
+        would otherwise send a reset.
+        """
         code, text = reject(reason)
         route.count_failed(code)
         block = self._take_first_block() + _cached_trailer_block(code, text, False)
@@ -621,6 +541,7 @@ class ServerConnection(Connection):
                 stream.on_end_without_data(self)
 
     def _on_unrouted_request(self, stream_id: int, head: Head, end_stream: bool) -> None:
+        """Handles a request that starts no gRPC call, because it is plain HTTP or must be rejected."""
         if self.keepalive.final_stream_id is not None:
             # Sent before the peer saw the final GOAWAY; the peer retries it elsewhere.
             self._remember_reset(stream_id)
@@ -631,22 +552,31 @@ class ServerConnection(Connection):
         if len(self.streams) >= self.shared.max_streams:
             self._reject_stream(stream_id)
             return
+        if head.http is None or self.shared.http is None:
+            self._send_rejection(stream_id, head, end_stream)
+        elif self.unread_replies.block_calls(self) or not self.gate.account.fits(REJECT):
+            self._reject_stream(stream_id)
+        else:
+            self._open_exchange(stream_id, head, end_stream)
+
+    def _open_exchange(self, stream_id: int, head: Head, end_stream: bool) -> None:
+        """Passes a request that is not gRPC to the server's HTTP handler."""
+        assert head.http is not None and self.shared.http is not None
+        self.gate.account.charge(STREAM_BYTES, CONNECTIONS)
+        self._bodies.has_served_http = True
+        self.gate.streams += 1
+        exchange = Http2Exchange(self, stream_id, head.http)
+        exchange.remote_closed = end_stream
+        self.streams[stream_id] = exchange
         denial = self.peer.session.denial
-        if head.http is not None and self.shared.http is not None:
-            if self._has_too_much_unread() or not self.gate.account.fits(REJECT):
-                self._reject_stream(stream_id)
-                return
-            self.gate.account.charge(STREAM_BYTES, CONNECTIONS)
-            self._bodies.has_served_http = True
-            self.gate.streams += 1
-            exchange = Http2Exchange(self, stream_id, head.http)
-            exchange.remote_closed = end_stream
-            self.streams[stream_id] = exchange
-            if denial is None:
-                self.shared.http.handle(exchange)
-            else:
-                respond_denied(exchange, denial)
-            return
+        if denial is None:
+            self.shared.http.handle(exchange)
+        else:
+            respond_denied(exchange, denial)
+
+    def _send_rejection(self, stream_id: int, head: Head, end_stream: bool) -> None:
+        """Responds with the error of a request that has no handler, or whose client is denied."""
+        denial = self.peer.session.denial
         rejection = head.rejection or (denial and Rejection(*denial))
         assert rejection is not None
         block = self._take_first_block() + hpack.encode_stateless(
@@ -749,14 +679,18 @@ class ServerConnection(Connection):
             self.on_input_freed(stream, held_bytes)
 
     def _take_first_block(self) -> bytes:
-        """The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
-        limit that the peer sets later (RFC 7541, section 4.2), so the constant blocks stay correct."""
+        """Returns the prefix of the next header block, which is empty except for the connection's first.
+
+        The server's blocks never use the dynamic table. The first one sets its size to 0, which is valid under any
+        limit that the peer sets later (RFC 7541, section 4.2), so the constant blocks stay correct.
+        """
         prefix = b"" if self.fast_reply_limit else b"\x20"
         self.fast_reply_limit = self.peer_max_frame
         return prefix
 
     def on_finished(self, call: OpenStream) -> None:
-        """The call's outcome is decided. It may stay open until its response is sent."""
+        """Releases the memory grant and the deadline of a call whose outcome is decided. The call may stay open until
+        its response is sent."""
         if isinstance(call, UnaryCall):
             call.end_grant()
         if call.slot:
@@ -765,7 +699,7 @@ class ServerConnection(Connection):
 
 
 def _trailer_block(code: int, text: str, headers_sent: bool) -> bytes:
-    """Trailers, with the reply's own headers where none were sent."""
+    """Encodes the trailers, preceded by the reply's own headers if none were sent."""
     fields = [(b"grpc-status", b"%d" % code)]
     if text:
         fields.append((b"grpc-message", codec.encode_status_message(text)))

@@ -135,6 +135,9 @@ class GrpcProtocol(asyncio.Protocol):
         else:
             self._end_pause(Pause.TENANT_TIME)
 
+    def _lacks_memory(self) -> bool:
+        return self.connection.input_budget.must_pause(self.connection.queued_bytes)
+
     def _begin_pause(self, reason: Pause, now: float) -> None:
         self._pauses[reason] = now
         self._transport.pause_reading()
@@ -162,7 +165,7 @@ class GrpcProtocol(asyncio.Protocol):
             self.write()
         else:  # most responses are sent later
             connection.dirty = False
-        if ledger.used_bytes >= ledger.short_bytes and Pause.MEMORY not in self._pauses and connection.must_pause:
+        if ledger.used_bytes >= ledger.short_bytes and Pause.MEMORY not in self._pauses and self._lacks_memory():
             now = self._time()
             connection.on_socket_read(False, now)  # a pause does not show that the server is too slow
             self._begin_pause(Pause.MEMORY, now)
@@ -209,7 +212,7 @@ class GrpcProtocol(asyncio.Protocol):
                 self._check_backlog()
         if connection.queued_bytes:
             connection.shared.pool.output.track(self, connection.queued_bytes)
-        if self._pauses and Pause.MEMORY in self._pauses and not connection.must_pause:
+        if self._pauses and Pause.MEMORY in self._pauses and not self._lacks_memory():
             self._end_pause(Pause.MEMORY)
         if connection.ready_streams and connection.has_more_output:
             asyncio.get_running_loop().call_soon(self._continue_writing)
@@ -310,7 +313,7 @@ class GrpcProtocol(asyncio.Protocol):
             self._server.on_violation(self.connection.peer.address, "too many unread control frames")
             self._transport.abort()
         elif not (Pause.UNREAD_RESPONSES in self._pauses or self.connection.is_relay) and (
-            self.connection.backlog_bytes > limits.queued_bytes // 2
+            self.connection.unread_replies.backlog_bytes(self.connection) > limits.queued_bytes // 2
         ):
             self._begin_pause(Pause.UNREAD_RESPONSES, self._time())
 
