@@ -60,7 +60,7 @@ class Pump(threading.Thread):
             self._wakeup.set()
 
     def _forward(self) -> None:
-        """Also returns at EOF, which the event loop then reads again."""
+        """Copies bytes until it must stop, the reads become short, or EOF, which the event loop then reads again."""
         read_fd, write_fd = self._pipe
         readable, writable = select.poll(), select.poll()
         readable.register(self._source_fd, select.POLLIN)

@@ -77,7 +77,10 @@ def try_members(config: ProxyConfig) -> Handshakes:
 
 
 def _try_member(context: ssl.SSLContext, endpoint: Endpoint) -> Handshakes:
-    """It needs a response, because in TLS 1.3 the handshake ends before the server has judged the client."""
+    """Tests whether a member accepts the credentials.
+
+    That needs a response, because in TLS 1.3 the handshake ends before the server has verified the client.
+    """
     host, port = split_host_port(endpoint.address) or ("", "")
     if not port.isdecimal():  # a Unix socket
         return Handshakes()

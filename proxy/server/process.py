@@ -236,7 +236,7 @@ class Proxy:
         )
 
     def _reload_error(self) -> str:
-        """It does not wait for a handshake to find unusable TLS files."""
+        """Returns the error of a file that cannot be reloaded. It checks TLS files without waiting for a handshake."""
         dialing = (upstream.dial_options.tls for upstream in self._keyspaces.upstreams)
         contexts = self._listen_tls, *(tls.contexts for tls in dialing if isinstance(tls, ReloadingContext))
         return next(filter(None, (files.check() for files in contexts if files)), self.services.reload_error())

@@ -157,7 +157,7 @@ class Tenant(ABC):
             raise self._limit_error("requests_per_second", f"{rate.limit:g}", code)
 
     def _delay_release(self, resume: Resume, call: ServerCall | None) -> None:
-        """It keeps waiting for a while after its client has left, because a late release still frees a lock."""
+        """Queues a release for its turn. It waits for a while after its client has left, as it still frees a lock."""
         assert call is not None
         call_later, pop = asyncio.get_running_loop().call_later, self._release_pacer.waiting.pop
 

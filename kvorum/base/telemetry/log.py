@@ -222,7 +222,7 @@ class _OutputSink:
 
 
 def _drop_warning(encode: Callable[[Level, str, str, str, dict[str, object]], bytes], count: int) -> bytes:
-    """It is written at any log level."""
+    """Encodes the warning about dropped log lines, which is written at any log level."""
     second, micros = divmod(time.time_ns() // 1000, 1_000_000)
     text, zone = _format_second(second)
     caller = f"telemetry/log.py:{sys._getframe().f_lineno}"

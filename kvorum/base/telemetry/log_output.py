@@ -124,7 +124,7 @@ class Output:
         return True
 
     def _is_writable(self, timeout_s: float | None) -> bool:
-        """Also true after an error, which the next write raises."""
+        """Waits until a write would not block. That includes an error, which the next write raises."""
         poll = select.poll()
         poll.register(self._fd, select.POLLOUT)
         return bool(poll.poll(None if timeout_s is None else timeout_s * 1000))

@@ -116,7 +116,10 @@ def full_list_error(owner: str, max_count: int) -> str:
 
 
 def revoked_names_error(names: Collection[str], max_count: int = MAX_REVOKED) -> str | None:
-    """It is not part of `settings_error`, whose verdict on a logged request must equal that of earlier releases."""
+    """Returns the reason why these names cannot be revoked, if any.
+
+    This is not part of `settings_error`, whose verdict on a logged request must equal that of earlier releases.
+    """
     if len(names) > max_count:
         return f"this keyspace has at most {max_count} revoked names; `kvorumctl certificate unrevoke --name` lifts one"
     if "root" in names:

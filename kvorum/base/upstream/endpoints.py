@@ -138,7 +138,7 @@ class Endpoints:
         return (current_level is ServiceLevel.NONE or service is best) and self._select_best()
 
     def on_down(self, endpoint: Endpoint) -> bool:
-        """It could not be reached, or its connection was lost."""
+        """Records that an endpoint is unreachable or has disconnected. Returns whether another is now current."""
         if endpoint not in self._health:
             return False
         self._health[endpoint] = Health.DOWN

@@ -9,7 +9,7 @@ _REJECTED_TOKEN: Final = (errors.INVALID_AUTH_TOKEN, errors.AUTH_OLD_REVISION, e
 
 
 def is_wrong_password(text: str) -> bool:
-    """Also true for an unknown user, and for one without a password (A7, A8)."""
+    """Whether a login has failed for a wrong password, an unknown user or a user without one (A7, A8)."""
     return "authentication failed" in text
 
 

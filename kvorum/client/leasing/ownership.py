@@ -124,7 +124,7 @@ class Ownership:
             self._owned[key].writes_in_flight += 1
 
     def end_write(self, keys: Iterable[tuple[bytes, int]]) -> None:
-        """Those writes have completed. Each key has the revision that its leasing key had at the start."""
+        """Records that writes have completed. Each key has the revision that its leasing key had at their start."""
         for key, revision in keys:
             owned = self._owned.get(key)
             if owned is not None and owned.revision == revision:

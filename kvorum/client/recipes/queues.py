@@ -113,7 +113,10 @@ class AsyncQueue:
                 return claim.item.value, 0
 
     async def _delete(self, head: mvcc.KeyValue, deadline: Deadline) -> bool:
-        """It may outlast the caller's deadline, because only its response tells who has the item."""
+        """Deletes the first item, and returns whether this client has taken it.
+
+        The call may outlast the caller's deadline, because only its response shows which client has the item.
+        """
         txn = Txn([Key(head.key).mod_revision == head.mod_revision], [Delete(head.key)])
         remaining_s = deadline.remaining_s
         timeout_s = None if remaining_s is None else max(remaining_s, self._core.timeout_s or 0, DEFAULT_TIMEOUT_S)

@@ -29,7 +29,10 @@ _EXPORTED_STATES: Final = ("active", "frozen", "replica")
 
 
 def export(state: State) -> str:
-    """It spells out every setting, so that applying it later also removes a limit that was added meanwhile."""
+    """Returns the cluster file for this state.
+
+    The file lists every setting, so that applying it later also removes a limit that was added meanwhile.
+    """
     document = settings_document(state.default.settings)
     document["roles"] = {
         name: [_permission_document(*item) for item in sorted(permissions.items())]

@@ -25,7 +25,7 @@ class Skip(Enum):
 
 
 async def gone_leases(client: AsyncClient, leases: Iterable[int]) -> set[int]:
-    """Those of the leases that have expired or were revoked."""
+    """Returns the leases among these that have expired or were revoked."""
 
     async def if_gone(lease: int) -> int:
         return lease if (await call(client, api.TIME_TO_LIVE, LeaseTimeToLiveRequest(ID=lease))).TTL < 0 else 0

@@ -104,7 +104,7 @@ class Session:
         )
 
     def _urls(self) -> tuple[tuple[str, ...], str]:
-        """Also the name that certificates must have, if any: SRV records can be forged."""
+        """Returns the endpoints, and the name that their certificates must have, if any: SRV records can be forged."""
         has_flag = any(name in self.flags.changed for name in _ENDPOINT_FLAGS)
         if domain := flag_or_env(self.flags, {} if has_flag else os.environ, "discovery-srv"):
             from kvorum.ctl.session import discover_endpoints

@@ -61,7 +61,7 @@ class WatchSource(Protocol):
         """Runs a second before `watches`, with a step for each unit of work."""
 
     def watches(self) -> Iterator[Watches]:
-        """It must tolerate changes between its steps."""
+        """Yields the clients' watches. The iterator must tolerate changes between its steps."""
 
 
 @dataclass(slots=True)

@@ -81,8 +81,11 @@ class ResumeOrder:
         self._recent_bytes = {key: size * DECAY for key, size in self._recent_bytes.items() if size > MIN_RECENT_BYTES}
 
     def next_round(self, parked: Collection[P]) -> list[P]:
-        """Those that are furthest behind, but first any that have had at most half as many bytes: these need little of
-        the stream, and would otherwise share the whole lag of the busy ones."""
+        """Returns the watches to resume next, which are those that are furthest behind.
+
+        Any that have had at most half as many bytes come first: they need little of the stream, and would otherwise
+        share the whole lag of the busy ones.
+        """
         ordered, sizes = sorted(parked, key=attrgetter("next_revision")), self._recent_bytes
         count = len(ordered) if self.pace.is_fast else min(len(ordered), 1 << max(0, self._rounds - STRICT_ROUNDS))
         self._rounds += 1

@@ -28,7 +28,10 @@ class BackupExpectation:
 
     @property
     def may_begin(self) -> bool:
-        """It begins only when every member can store it, since no later request would tell one that has missed it."""
+        """Whether the cluster may begin to expect a backup.
+
+        Every member must be able to store that, because no later request would notify one that has missed it.
+        """
         return not self.is_expected and not self._membership.lacking(BACKUP_EXPECTATION)
 
     def begin(self) -> list[Row]:

@@ -132,7 +132,7 @@ class KeyspaceMachine(Account):
 
     @property
     def packed_revoked_names(self) -> bytes:
-        """Those of a named keyspace, each after a newline."""
+        """The revoked names of a named keyspace, each after a newline."""
         return "".join(f"\n{name}" for name in self.replica.entry.settings.revoked_names).encode()
 
     def usage(self, quota_bytes: int, /) -> Description:

@@ -356,7 +356,7 @@ class Keyspaces:
 
     @property
     def digest(self) -> int:
-        """It changes with the version of any catalog entry."""
+        """A hash of the catalog, which changes with the version of any entry."""
         return self._digest
 
     def retire_all(self, _body: bytes) -> bytes:

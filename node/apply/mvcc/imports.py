@@ -58,7 +58,7 @@ def parse_rows(rows: list[bytes], kvs: list[bytes]) -> tuple[list[bytes], Sequen
 
 
 def parse_untrusted_row(row: bytes, kv: bytes) -> tuple[int, KeyValue]:
-    """Also requires the exact encoding that the store relies on: a file that breaks it would stop every member."""
+    """Parses a row, and requires the exact encoding that the store relies on: any other would stop every member."""
     revision, parsed = parse_row(row, kv)
     if len(row) > MARK_BYTES:
         is_exact = kv == tombstone_of(parsed.key)

@@ -196,7 +196,7 @@ class Store:
         return finish(self.begin_delete_range(request))
 
     def txn(self, request: bytes) -> bytes:
-        """Also for read-only transactions. Raises as `run_txn`."""
+        """Executes a transaction in one step, whether or not it writes. Raises as `run_txn`."""
         return finish(self.begin_txn(request))
 
     # These four run the first step. Until the last, `revision` stays the same, but live keys must not be read.

@@ -197,7 +197,7 @@ class SharedEvents:
         return sum(events.held_bytes for events in self._in_use.values())
 
     def encode(self, events: _Events, chunk: _Chunk) -> tuple[bytes, bool]:
-        """Also returns whether the chunk was retained."""
+        """Returns the encoded events of a chunk, and whether they were cached."""
         if chunk.data and len(chunk.data) == chunk.size_bytes:
             return chunk.data, True
         if (data := self._recent.get((events.identity, chunk.start))) is not None:

@@ -58,7 +58,7 @@ class OperatorAuth:
             self.check(credential, on_done)
 
     def check(self, credential: Credential, on_done: CheckCallback) -> None:
-        """It may call `on_done` synchronously."""
+        """Checks whether the credential is root's. `on_done` may be called synchronously."""
         waiting = self._checking.setdefault(credential, [])
         waiting.append(on_done)
         if len(waiting) > 1:

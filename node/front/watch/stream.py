@@ -397,7 +397,7 @@ class WatchStream(StreamRegistrations):
             self._send_progress(self._deliveries.delivered_revision, delayed)
 
     def _send_progress(self, revision: int, replies: int) -> None:
-        """Also to a full stream: its requests are not read meanwhile, which bounds these replies."""
+        """Responds to progress requests. A full stream's requests are not read, which bounds these responses."""
         if replies and self.watches and self._is_synced(revision):
             self._resume_from = dict.fromkeys(self._resume_from, revision + 1)
             for _ in range(replies):

@@ -34,7 +34,7 @@ _OPTIONS: Final = {
 
 
 def configured_options(arguments: list[str]) -> dict[str, str]:
-    """Those of `_OPTIONS` that locust would get from these arguments, its variables or its files, by long name."""
+    """Returns the `_OPTIONS` that locust would get from these arguments, its variables or its files, by long name."""
     import configargparse  # type: ignore[import-untyped]  # it is installed only with locust
 
     class FileParser(configargparse.DefaultConfigFileParser):  # type: ignore[misc]

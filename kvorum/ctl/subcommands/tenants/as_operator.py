@@ -44,7 +44,7 @@ async def snapshot_method(
 
 
 def read_users(session: Session) -> Users:
-    """Those of the session's keyspace, with their options. Raises EtcdError."""
+    """Returns the users of the session's keyspace, with their options. Raises EtcdError."""
     with create_client(Client, session.cluster_client_kwargs) as client:
         name = session.keyspace
         prefix = _path_prefix_of(client.call(LIST, ListRequest(names=[name])), name) if name else ""

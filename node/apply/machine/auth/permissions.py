@@ -269,7 +269,7 @@ class PermissionsCache(dict[bytes, Permissions]):
         self._size_bytes += size_bytes
 
     def _enforce_limit(self) -> None:
-        """It precedes a charge and spares a single caller, so that even the largest one is cached."""
+        """Clears the cache if it is too large. A single caller stays, so that even the largest one is cached."""
         if self._size_bytes > MAX_CALLERS_BYTES and len(self) > 1:
             self._clear_callers()
 

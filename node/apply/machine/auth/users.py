@@ -414,7 +414,7 @@ class AuthStore:
         return self._store_role(StoredRole(name=request.name.encode()))
 
     def _delete_role(self, request: AuthRoleDeleteRequest) -> list[Change]:
-        """Also revokes the role from all users (A44)."""
+        """Deletes a role, and revokes it from all users (A44)."""
         if self.enabled and request.role == ROOT:
             raise ApiError(errors.INVALID_AUTH_MGMT)
         role = self._require_role(request.role)
@@ -491,7 +491,7 @@ class AuthStore:
         return [] if after == self.identities else self._bump_revision(self._store_identities(after))
 
     def _enable_identities(self) -> list[Change]:
-        """It leaves the auth revision alone, because that of a replica must stay its source's."""
+        """Enables patterns and revocations. The auth revision stays, because a replica's must equal its source's."""
         if self.identities.enabled:
             return []
         if any(user.is_pattern for user in self._users.values()):  # copied from a source, and ordinary users until now
