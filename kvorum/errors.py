@@ -159,11 +159,6 @@ RESPONSE_NOT_READ: Final = Status(
     "kvorum: the client stopped reading its response, which used memory (--memory-limit) or delayed a compaction; "
     "retry, and read it without pausing",
 )
-NO_MEMORY_FOR_STREAM: Final = Status(
-    Code.UNAVAILABLE,
-    "kvorum: connections and watches fill their share of --memory-limit; use another server, or raise the limit",
-)
-"""From releases before 0.23, whose rejection of a watch a proxy must recognize."""
 NO_MEMORY: Final = Status(
     Code.UNAVAILABLE, "kvorum: the server is short of memory (--memory-limit); retry, or use another server"
 )

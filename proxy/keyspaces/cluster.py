@@ -46,7 +46,7 @@ _SHARE_RATES: Final = Method(methods.OPERATOR_SHARE_RATES, ShareRequest, ShareRe
 _ROOT_CHECK: Final = _LIST, ListRequest(names=[""])
 
 _NO_OPERATOR: Final = "no operator login is set by --operator-user or the namespaces file"
-_NO_SUPPORT: Final = "a proxy's credential requires members of release 0.21.0 or later, with --client-cert-auth"
+_NO_SUPPORT: Final = "a proxy's credential requires kvorum's members, with --client-cert-auth"
 
 
 class PollState(Enum):

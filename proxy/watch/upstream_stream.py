@@ -367,8 +367,6 @@ class UpstreamWatchStream(PieceReceiver):
             self._remove(watch)
         if any(reply.cancel_reason.endswith(error.message) for error in LOGIN_ERRORS):
             watch.group.on_rejected(watch, LOGIN_NEEDED)
-        elif reply.cancel_reason.endswith(errors.NO_MEMORY_FOR_STREAM.message):
-            watch.group.on_rejected(watch, errors.NO_MEMORY_FOR_STREAM)
         elif reply.cancel_reason.endswith(errors.PERMISSION_DENIED.message):
             watch.group.on_denied(watch, reply)
         elif reply.created:

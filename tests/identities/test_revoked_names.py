@@ -17,7 +17,6 @@ from kvorum.tools.source.network import ClusterConnection
 from tests import commands
 from tests.identities.site import OK, Site, grpc_call, grpc_channel, http_call
 from tests.identities.steps import KEY, open_streams, other_cluster_flags, put, restore
-from tests.upgrade.releases import WITH_IDENTITIES, export_source_tree, use_source_tree
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -54,7 +53,7 @@ def test_name_is_blocked_exactly_and_in_one_keyspace_until_it_is_lifted(site):
         with contextlib.ExitStack() as stack:
             cut = [stack.enter_context(open_streams(*client)) for client in blocked]
             status, _, warnings = site.run(f"certificate revoke --name=agent-1 {flag}")
-            assert status == 0 and ["rollbacks" in line for line in warnings.splitlines()] == [True]
+            assert (status, warnings) == (0, "")
             assert all(wait_for_errors() == {REVOKED} for wait_for_errors in cut)
         site.issue("agent-1")
         assert {put(*client) for client in blocked} == {REVOKED} and {put(*client) for client in spared} == {OK}
@@ -73,8 +72,8 @@ def test_name_that_misses_its_client_is_reported_with_the_keyspaces_that_know_it
     site.ctl("user add alice --no-password")
     with open_streams(site.start_proxy(), tenant):
         result = site.run("certificate revoke --name=agent-1 --name=agnet-1 --name=agent-l --name=alice")
-    first_use, in_tenant, unknown, in_pattern = result.errors.splitlines()
-    assert "ends rollbacks" in first_use and "is connected to keyspace shop (--keyspace=shop)" in in_tenant
+    in_tenant, unknown, in_pattern = result.errors.splitlines()
+    assert "is connected to keyspace shop (--keyspace=shop)" in in_tenant
     assert '"agnet-1"' in unknown and "not known in any keyspace" in unknown
     assert 'matches the pattern "agent-*" in the default keyspace' in in_pattern
     (warning,) = site.run("certificate revoke --name=alice --keyspace=shop").errors.splitlines()
@@ -159,25 +158,6 @@ def test_names_follow_a_restore_a_move_and_a_cutover(site):
         member.stop()
         with contextlib.closing(Database(str(member.data_dir / "member" / "db"))) as database:
             assert database.format == REVOKED_NAMES_FORMAT
-
-
-@pytest.mark.always
-@pytest.mark.full
-def test_old_proxy_is_reported_while_names_are_revoked(site, tmp_path):
-    tree = export_source_tree(WITH_IDENTITIES, tmp_path)
-    site.start_cluster(flags={"enable-auth": "true"})
-    clients = dict(zip(("", "--keyspace=shop"), add_agents_to_both_keyspaces(site), strict=True))
-    proxy = site.start_proxy()
-    use_source_tree(proxy, tree)
-    proxy.restart()
-    wait_for(lambda: "0.25.0" in [one["release"] for one in site.json("cluster status")["proxies"]])
-    for flag, tls in clients.items():
-        assert put(proxy, tls) == OK
-        assert "(release 0.25.0) is too old" in site.run(f"certificate revoke --name=agent-1 {flag}").errors
-        wait_for(lambda tls=tls: put(proxy, tls) == errors.PERMISSION_DENIED)
-        wait_for(lambda: "too old to enforce" in site.ctl("cluster status"))
-        site.ctl(f"certificate unrevoke --name=agent-1 {flag}")
-        wait_for(lambda: "too old" not in site.ctl("cluster status"))
 
 
 @pytest.mark.full

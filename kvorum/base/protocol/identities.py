@@ -80,10 +80,6 @@ def read_marks(uris: Iterable[str]) -> tuple[str, TenantMark | None]:
     return proxy, None
 
 
-def enforces_revoked_names(proxy_release: str) -> bool:
-    return tuple(map(int, re.findall("[0-9]+", proxy_release)[:2])) >= (0, 26)
-
-
 def pattern_error(name: str) -> str | None:
     if not name.endswith("*") or "*" in name[:-1]:
         return 'a pattern is a prefix of user names followed by one "*", such as agent-*'

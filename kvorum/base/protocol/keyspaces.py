@@ -32,7 +32,7 @@ NAME_RULE: Final = (
     "a keyspace name has 1 to 63 lower-case letters, digits, '-', '_' or '.', and starts with a letter or digit"
 )
 
-UNSUPPORTED: Final = "kvorum: keyspaces require members of release 0.6.0 or later, not etcd or a proxy"
+UNSUPPORTED: Final = "kvorum: keyspaces require kvorum's members, not etcd or a proxy"
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]{0,62}")
 _PATH: Final = re.compile(r"/ks/([1-9a-f][0-9a-f]{0,15})\.(0|[1-9][0-9]{0,18})(/.*)")

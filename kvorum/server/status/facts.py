@@ -17,7 +17,7 @@ FSYNC: Final = "etcd_disk_wal_fsync_duration_seconds"
 CERTIFICATE_EXPIRY: Final = "kvorum_certificate_expiry_timestamp_seconds"
 
 REPORTED_SERIES: Final = (
-    *(FSYNC, CERTIFICATE_EXPIRY, "etcd_network_active_peers", "kvorum_memory_pressure", "kvorum_revoked_names"),
+    *(FSYNC, CERTIFICATE_EXPIRY, "etcd_network_active_peers", "kvorum_memory_pressure"),
     *("kvorum_repair_needed", "kvorum_repairs_in_progress", "kvorum_join_missing_members"),
     *("kvorum_force_new_cluster", "kvorum_cluster_secret_usable", "etcd_network_known_peers"),
     *("kvorum_keyspaces", "kvorum_keyspaces_in_condition", "kvorum_keyspaces_caught_up_timestamp_seconds"),
@@ -43,7 +43,6 @@ _NUMBERS: Final = {
     "kvorum_replica_caught_up_timestamp_seconds": ("caught_up_at", float),
     "kvorum_replica_failed": ("has_replica_failed", bool),
     "kvorum_force_new_cluster": ("is_forced", bool),
-    "kvorum_revoked_names": ("has_revoked_names", bool),
     "kvorum_keyspaces_caught_up_timestamp_seconds": ("keyspaces_caught_up_at", float),
 }
 """The field of `Facts`, and its type, for each metric without labels."""
@@ -130,7 +129,6 @@ class Facts:
     condition_names: dict[str, list[str]] = field(default_factory=dict)
     """The names of the first few, if the caller may list keyspaces."""
     keyspaces_caught_up_at: float = 0.0
-    has_revoked_names: bool = False
     processes: Sequence[ServerProcess] = ()
     """Its fronts, and the proxy workers that it knows."""
 

@@ -11,7 +11,6 @@ from typing import Any, Final
 from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape
 from kvorum.base.protocol.cluster_settings import QUOTA
-from kvorum.base.protocol.identities import enforces_revoked_names
 from kvorum.errors import MEMBER_WAITING
 from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, reporting_workers, summarize_proxies
 from kvorum.server.status.ages import DAY_S, STALE_S, format_age
@@ -84,7 +83,7 @@ _CONDITIONS: Final = {
 
 NOTICES: Final = frozenset(
     {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
-    | {"proxy", "no_auth", "keyspaces_no_retention", "no_proxy", "proxy_outdated", "proxy_reload", "client_certificate"}
+    | {"proxy", "no_auth", "keyspaces_no_retention", "no_proxy", "proxy_reload", "client_certificate"}
     | {"rotation", "backup_awaited"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
@@ -386,9 +385,6 @@ class Cluster:
             yield Problem("no_proxy", "named keyspaces exist, but no proxy reports that it serves them", step)
         for worker in self._workers:
             label = label_of(worker)
-            if self._newest.has_revoked_names and not enforces_revoked_names(worker.release):
-                step = "Upgrade it to 0.26.0 or later. Until then, a revoked client may keep working there."
-                yield Problem("proxy_outdated", f"{label} is too old to enforce the revoked names", step)
             if error := escape(worker.reload_error.encode()):
                 step = "Its previous version stays in force. Repair the file; a namespaces file also needs SIGHUP."
                 yield Problem("proxy_reload", f"{label} has failed to reload a file: {error}", step)

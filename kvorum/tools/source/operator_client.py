@@ -146,16 +146,16 @@ class OperatorClient:
 
     async def enable_identities(self) -> None:
         """Fails unless every member supports user patterns, per-user permissions and revocations."""
-        text = "user patterns, per-user permissions and revoked certificates require release 0.21.0 at the target"
+        text = "user patterns, per-user permissions and revoked certificates require kvorum's members at the target"
         await self._call_if_supported(ENABLE_IDENTITIES, EnableIdentitiesRequest(), text)
 
     async def enable_revoked_names(self) -> None:
         """Fails unless every member enforces revoked names."""
-        text = "revoked names require members of release 0.26.0 or later"
+        text = "revoked names require kvorum's members, reached without a proxy"
         await self._call_if_supported(ENABLE_NAMES, EnableRevokedNamesRequest(), text)
 
     async def edit_revocations(self, request: EditRevocationsRequest) -> None:
-        text = "revoking names and lifting revocations require members of release 0.26.0 or later"
+        text = "revoking names and lifting revocations require kvorum's members, reached without a proxy"
         await self._call_if_supported(EDIT_REVOCATIONS, request, text)
 
     async def update_cluster(self, settings: ClusterSettings, *, keep_alarms: bool = False) -> ClusterSettings:

@@ -213,12 +213,10 @@ def proxy(release="0.26.0", **fields):
         ([FRONT], {"keyspaces": {"replica": 1}}, []),
         ([ServerProcess()], {}, []),  # It has just started, or has no cluster secret.
         ([], {}, []),
-        ([FRONT, proxy("0.25.0")], {}, []),
-        ([FRONT, proxy("0.25.0")], {"has_revoked_names": True}, ["proxy_outdated"]),
-        ([FRONT, proxy()], {"has_revoked_names": True}, []),
+        ([FRONT, proxy()], {}, []),
     ],
 )
-def test_missing_or_outdated_proxy_is_a_notice_only_when_it_matters(processes, facts, expected):
+def test_missing_proxy_is_a_notice_only_when_it_matters(processes, facts, expected):
     first = {"processes": [FRONT], "keyspaces": {"active": 1}, **facts}
     found = summary(members("ab", a=first, b={"processes": processes}))
     assert found["healthy"] and [notice["kind"] for notice in found["notices"]] == expected

@@ -73,9 +73,7 @@ def _send_and_print(invocation: Invocation, request: Any, success_text: str) -> 
         reply = session.call(request, method=_IDENTITY_METHODS.get(type(request)))
     except CommandFailed as error:
         if "unknown service kvorum.Identity" in error.text:
-            raise CommandFailed(
-                "--pattern and --per-user require members and proxies of kvorum 0.21.0 or later"
-            ) from None
+            raise CommandFailed("--pattern and --per-user require kvorum's members and proxies, not etcd's") from None
         raise
     session.show(reply, lambda: success_text + "\n")
     return reply

@@ -11,7 +11,7 @@ from typing import Any, Final
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.escapes import escape
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, MAX_REVOKED, TenantMark, enforces_revoked_names
+from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, MAX_REVOKED, TenantMark
 from kvorum.base.quoting import quoted
 from kvorum.base.tenancy.tenant_settings import revoked_names_error, settings_error
 from kvorum.client import api
@@ -142,7 +142,6 @@ async def _revoke_names(context: OperatorContext) -> None:
     entry = await _selected_keyspace(context)
     keyspace = "" if entry is None else entry.name
     entries = [item.entry for item in (await context.keyspaces.catalog()).keyspaces]
-    has_names = (await _identities(context)).revoked_names or any(one.settings.revoked_names for one in entries)
     for other in (one for one in entries if one.name != keyspace):
         for name in set(names).intersection(other.settings.common_names).difference(other.settings.revoked_names):
             log(f"Warning: at proxies, {quoted(name)} selects another keyspace. Repeat with --keyspace={other.name}.")
@@ -150,29 +149,19 @@ async def _revoke_names(context: OperatorContext) -> None:
         log(f"Warning: {quoted(name)} is revoked as an exact name, not as a pattern.")
     clients = await connected_clients(context, names)  # The revocation disconnects them.
     await _apply(context, entry, EditRevocationsRequest(revoke_names=names))
-    if not has_names:
-        log("Warning: the first revoked name ends rollbacks to releases before 0.26.0, even if you lift it.")
     await warn_of_unknown_names(context, names, clients, [one for one in entries if one.state in SERVING])
-    outdated = await _check_proxies(context, names)
+    await _warn_of_proxy_names(context, names)
     text = "".join(f"Revoked the name {quoted(name)} in {keyspace_label(keyspace)}\n" for name in names)
-    context.show(text, {"names": names, "keyspace": keyspace, "outdated_proxies": outdated})
+    context.show(text, {"names": names, "keyspace": keyspace})
 
 
-async def _check_proxies(context: OperatorContext, names: Sequence[str]) -> list[dict[str, str]]:
-    """Warns of the proxies that are too old to enforce revoked names, and returns them."""
-    workers = await running_proxies(context.keyspaces.connection, "cannot check the release of")
-    outdated = []
+async def _warn_of_proxy_names(context: OperatorContext, names: Sequence[str]) -> None:
+    """Warns of each running proxy that has one of these names, because the revocation does not affect it."""
+    workers = await running_proxies(context.keyspaces.connection, "cannot check the names of")
     for name, address, release in sorted({(worker.name, worker.address, worker.release) for worker in workers}):
-        label = escape(f"the proxy {name} at {address} (release {release})".encode())
         if name in names:
+            label = escape(f"the proxy {name} at {address} (release {release})".encode())
             context.host.log(f"Warning: {label} keeps working, because only its certificate's file can revoke it.")
-        if not enforces_revoked_names(release):
-            outdated.append({"name": name, "address": address, "release": release})
-            context.host.log(
-                f"Warning: {label} is too old to enforce revoked names: upgrade it. Until then, open watches and "
-                "password logins keep working there, and so does everything in a keyspace without authentication."
-            )
-    return outdated
 
 
 @operator_command

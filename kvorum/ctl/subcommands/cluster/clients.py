@@ -164,7 +164,7 @@ async def _query_member(client: AsyncClient, url: str, query: ClientQuery) -> Cl
         return await client.call(LIST_CLIENTS, query, endpoint=url, timeout=QUERY_TIMEOUT_S + 0.5)
     except EtcdError as error:
         if error.code == Code.UNIMPLEMENTED:
-            return "listing clients requires kvorum 0.21.0 or later"
+            return "listing clients requires kvorum, not etcd"
         return (
             f"{url} has not responded" if error.code == Code.DEADLINE_EXCEEDED or not error.endpoint else error.message
         )

@@ -30,7 +30,7 @@ from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
 FIELDS: Final = ("keys", "live_bytes", "history_versions", "history_bytes")
 HEADINGS: Final = ("keys", "size", "history versions", "history size", "prefix")
 
-NO_HISTORY: Final = "History is not shown: that needs kvorum 0.12.0 or later on the member and on any proxy."
+NO_HISTORY: Final = "History is not shown: that needs kvorum's member and proxy, not etcd's."
 RESTRICTED: Final = "Only the keys that this user may read are counted."
 
 Range = tuple[bytes, bytes]

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 from kvorum import AsyncClient, Client, EtcdError, errors
-from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.keyspaces import ANY_EPOCH, UNSUPPORTED, path_prefix
 from kvorum.client import api
@@ -60,6 +59,4 @@ def change_password(session: Session, name: str, request: AuthUserChangePassword
             prefix = _path_prefix_of(client.call(LIST, ListRequest(names=[name])), name)
             return client.call(api.Method(prefix + method.path, method.request, method.reply), request)
     except EtcdError as error:
-        if error.message == errors.NOT_IN_KEYSPACE.message:
-            raise CommandFailed("without --keyspace-user, this requires a member of release 0.8.0 or later") from None
         raise to_command_error(error) from None

@@ -105,7 +105,7 @@ def test_proxy_follows_the_cutover_of_all_keyspaces_and_a_drain_back(tmp_path):
 def test_new_cluster_follows_named_keyspaces_and_serves_them_after_a_failover():
     with running_deployment(2) as deployment, start_etcd() as etcd:
         source, target = deployment.clusters
-        assert "require members of release" in commands.output(
+        assert "require kvorum's members, not etcd" in commands.output(
             [*for_all(target, "follow"), f"--source={etcd.address}"], 6
         )
         deployment.run(0, "create", "alpha", "--common-name=alpha")
