@@ -295,7 +295,7 @@ class Apply:
         self._tracker.on_leadership(now)
         self._reads.fail(self._read_index.on_leadership(term, leader, now), errors.LEADER_CHANGED)
         self._reads.leases.retry_waiting()
-        if grant_revoked:  # earlier reads arrived under the grant, so the store is current for them
+        if grant_revoked:  # earlier reads arrived under the read grant, so the store is current for them
             self._links.send_control(Process.RAFT, Kind.GRANT_RETURNED, GRANT_RETURNED.pack(term))
 
     def _update_leadership(self, now: float) -> None:
