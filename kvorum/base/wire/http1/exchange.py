@@ -48,6 +48,7 @@ class Http1Exchange:
         self.target = target.decode("latin-1")
         self.headers: list[tuple[bytes, bytes]] = list(headers)
         self.whole_body = whole_body
+        """The body of a simple request, even if it is empty. It is None for a request that h11 parses."""
         self.on_disconnect: Callable[[], None] | None = None
         self.on_writable: Callable[[], None] | None = None
         self.started = self.is_finite = False
@@ -78,11 +79,11 @@ class Http1Exchange:
 
     def pause_reading(self) -> None:
         if self._connection is not None:
-            self._connection.pause(body=True)
+            self._connection.pause_body()
 
     def resume_reading(self) -> None:
         if self._connection is not None:
-            self._connection.resume(body=True)
+            self._connection.resume_body()
 
     def respond(self, status: int, headers: Headers, body: bytes) -> None:
         connection = self._connection
@@ -98,7 +99,7 @@ class Http1Exchange:
         self._finish()
 
     def start(self, status: int, headers: Headers) -> None:
-        """Begin a reply of unknown length: chunked, or until close for an HTTP/1.0 client."""
+        """Begins a reply of unknown length: chunked, or until close for an HTTP/1.0 client."""
         if self.ended or self._connection is None:
             return
         assert not self.started
