@@ -71,7 +71,8 @@ class Account:
         """Whether it stands for many clients, as a proxy's does. Its own size is then not held against it."""
 
     def charge(self, size_bytes: int, purpose: str) -> None:
-        """A negative size frees memory. Unary calls inline this, without a purpose."""
+        """Adds to the account, its tenant and the pool. A negative size frees memory. Unary calls inline this, without
+        a purpose."""
         self.size_bytes += size_bytes
         self.tenant.size_bytes += size_bytes
         self.ledger.used_bytes += size_bytes
@@ -85,16 +86,19 @@ class Account:
     def fits(self, level: float, expected_bytes: int = 0, *, is_large: bool = False) -> bool:
         """Whether the account may grow. `expected_bytes` is memory that the pool will soon be charged for. A large
         message stops before the small calls of the smallest accounts, even in such an account."""
-        ledger, tenant = self.ledger, self.tenant
+        ledger = self.ledger
+        tenant = self.tenant
         used_bytes = ledger.used_bytes + expected_bytes
         if used_bytes < ledger.short_bytes:
             return True
         if tenant.size_bytes > ledger.largest.size_bytes:
             ledger.largest = tenant
         if 2 * tenant.size_bytes >= ledger.largest.size_bytes:
-            (first, last), size_bytes = _LARGEST_TENANTS, 0 if self.is_shared else self.size_bytes
+            first, last = _LARGEST_TENANTS
+            size_bytes = 0 if self.is_shared else self.size_bytes
         else:
-            (first, last), size_bytes = _OTHER_TENANTS, tenant.size_bytes
+            first, last = _OTHER_TENANTS
+            size_bytes = tenant.size_bytes
         weight = min(1.0, max(is_large / 2, log2(max(1.0, size_bytes / _LIGHT_BYTES)) / ledger.doublings))
         return used_bytes < (last - weight * (last - first) + level) * ledger.max_bytes
 
@@ -105,19 +109,23 @@ class Account:
         return self.fits(WAIT, expected_bytes + (by_purpose[REQUESTS] + by_purpose[INPUT]) // 2, is_large=True)
 
     def fits_call(self) -> bool:
-        """A client that holds next to nothing outlasts all others that could wait or be rejected."""
+        """Whether a new call is admitted. A client that holds next to nothing outlasts all others that could wait or be
+        rejected."""
         return self.fits(GRANTED if self.size_bytes <= _LIGHT_BYTES and not self.is_shared else REJECT)
 
     def fits_watch(self, expected_bytes: int = 0) -> bool:
-        """Every connection that is accepted can also have a few watches, which Go's locks need too."""
+        """Whether a new watch need not wait. Every connection that is accepted can also have a few watches, which Go's
+        locks need too."""
         return self.fits(_FIRST_WATCHES if self.size_bytes <= _LIGHT_BYTES else WAIT, expected_bytes)
 
     def for_watches(self) -> "Account":
-        """A proxy has a stream for each tenant and user. With an account for each, only the one that leaks waits."""
+        """Returns the account for the watches of one stream. A proxy has a stream for each tenant and user. Each gets
+        its own account, so that only the one that leaks waits."""
         return Account(self.ledger, self.tenant) if self.is_shared else self
 
     def fits_session(self, *, is_flood: bool) -> bool:
-        """Work that keeps or ends a session is small, so the account's size counts only if there is a flood of it."""
+        """Whether work that keeps or ends a session is admitted. It is small, so the account's size counts only if
+        there is a flood of it."""
         return self.fits(SESSION) if is_flood else self.ledger.used_bytes < (1 + SESSION) * self.ledger.max_bytes
 
 
@@ -143,7 +151,8 @@ class Ledger:
         return Account(self, self._default_tenant, is_shared=is_shared)
 
     def shared_account(self, tenant: Hashable) -> Account:
-        """For a tenant's work that arrives through proxies. The clients without a tenant are the tenant ""."""
+        """Returns the account for a tenant's work that arrives through proxies. The clients without a tenant are the
+        tenant ""."""
         account = self._by_tenant.get(tenant)
         if account is None:
             account = Account(self, Tenant() if tenant else self._default_tenant, is_shared=True)
@@ -151,7 +160,7 @@ class Ledger:
         return account
 
     def review_tenants(self) -> None:
-        """Forgets those that hold nothing, and finds the largest even if it has made no call lately."""
+        """Forgets the tenants that hold nothing, and finds the largest even if it has made no call lately."""
         self._by_tenant = {key: account for key, account in self._by_tenant.items() if account.tenant.size_bytes}
         tenants = [self._default_tenant, *(account.tenant for account in self._by_tenant.values())]
         self.largest = max(tenants, key=lambda tenant: tenant.size_bytes)
@@ -164,7 +173,9 @@ class Charge:
     __slots__ = ("_account", "_purpose", "size_bytes")
 
     def __init__(self, account: Account, purpose: str, size_bytes: int = 0) -> None:
-        self._account, self._purpose, self.size_bytes = account, purpose, size_bytes
+        self._account = account
+        self._purpose = purpose
+        self.size_bytes = size_bytes
         account.charge(size_bytes, purpose)
 
     def resize(self, size_bytes: int) -> None:

@@ -29,14 +29,14 @@ class Gate:
         self.unchecked_calls: float = MIN_CALLS
         """With fewer open calls, a unary call needs `check_call` only if memory is short."""
         self.granted_bytes = 0
-        """The size of its requests that have waited for memory, and have not finished."""
+        """The size of the connection's requests that have waited for memory, and have not finished."""
         self.streams = 0
-        """Its open streaming calls."""
+        """The number of the connection's open streaming calls."""
         self._calls_at_bound = inf
-        """The fewest calls that it has had open since it reached its bound."""
+        """The fewest calls that the connection has had open since its account stopped fitting."""
 
     def on_read(self, has_backlog: bool, now: float) -> bool:
-        """See `InputDelay.on_read`."""
+        """Records a read of the socket. Returns whether the connection must send a PING to measure its delay."""
         if self.input is None:
             return False
         self.unchecked_calls = 0 if has_backlog else inf
@@ -45,10 +45,11 @@ class Gate:
     def check_call(
         self, route: Route, account: Account, timeout_s: float | None, request: bytes | None, calls: int, now: float
     ) -> Reason | None:
-        """Why a call is rejected, if it is. `calls` are the connection's open ones. Without its `request`, a call that
-        may be a release passes, and must be checked again."""
+        """Returns the reason to reject a call, or None. `calls` is the number of the connection's open calls. Without
+        its `request`, a call that may be a release passes, and must be checked again."""
         if self.input is None and calls >= MIN_CALLS:
-            self.input, self.unchecked_calls = InputDelay(), inf
+            self.input = InputDelay()
+            self.unchecked_calls = inf
         is_shed = timeout_s is not None and route.is_sheddable and self._is_shed(timeout_s, now)
         if isinstance(route, StreamRoute):
             return Reason.MISSED_DEADLINES if is_shed else self._check_stream(route, account)
@@ -58,8 +59,12 @@ class Gate:
         self._calls_at_bound = inf if has_memory else min(self._calls_at_bound, calls)
         if has_memory and not is_shed:
             return None
-        if not (route.keeps_session or (route.may_release and (request is None or is_release(route.rpc, request)))):
-            return Reason.MISSED_DEADLINES if is_shed else Reason.CALL_MEMORY
+        if _is_session_call(route, request):
+            return self._check_session_call(account, calls)
+        return Reason.MISSED_DEADLINES if is_shed else Reason.CALL_MEMORY
+
+    def _check_session_call(self, account: Account, calls: int) -> Reason | None:
+        """Checks a call that keeps or ends a session against its higher limit, once other calls are rejected."""
         is_flood = (calls - self._calls_at_bound) * CALL_BYTES > FLOOD_PART * account.ledger.max_bytes
         return None if account.fits_session(is_flood=is_flood) else Reason.SESSION_MEMORY
 
@@ -70,7 +75,8 @@ class Gate:
         return not self._shedders[frexp(timeout_s)[1]].admits(timeout_s, delay_s, now)
 
     def on_unsent_request(self, timeout_s: float) -> None:
-        """A client has cancelled a call whose request was still in its own queue, which the delay does not include."""
+        """Counts a call as expired that its client has cancelled before it could send the request. The measured delay
+        does not include the client's own queue."""
         if self._shedders and (shedder := self._shedders.get(frexp(timeout_s)[1])):
             shedder.expired += 1
 
@@ -86,3 +92,10 @@ class Gate:
         if not self.streams:
             return not self.account.fits(WAIT)
         return open_calls > self._calls_at_bound + MAX_EXCESS_CALLS and not self.account.fits(REJECT)
+
+
+def _is_session_call(route: Route, request: bytes | None) -> bool:
+    """Whether a call keeps or ends a session. One that may be a release counts as such until its request is known."""
+    if route.keeps_session:
+        return True
+    return route.may_release and (request is None or is_release(route.rpc, request))

@@ -60,11 +60,11 @@ class Backlog(NamedTuple):
 
 class Holder(Protocol):
     def backlogs(self) -> Iterable[Backlog]:
-        """Without any, it is no longer tracked."""
+        """Returns the present backlogs. A holder without any is no longer tracked."""
 
 
 class Output:
-    """Without `is_limited`, it tracks nothing."""
+    """Measures the backlogs of all clients. Without `is_limited`, it tracks nothing."""
 
     def __init__(
         self, ledger: Ledger, waiters: Waiters, call_later: CallLater, now: Callable[[], float], *, is_limited: bool
@@ -89,7 +89,7 @@ class Output:
         self._measured_at = -inf
 
     def track(self, holder: Holder, size_bytes: int) -> None:
-        """Call it whenever the holder's backlog may have grown by about this much."""
+        """Includes the holder in the sweeps. Call it whenever its backlog may have grown by about this much."""
         if self._is_limited:
             self._holders[holder] = None
             self._schedule(size_bytes)

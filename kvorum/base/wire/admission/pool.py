@@ -56,19 +56,22 @@ class MemoryPool:
         self._short_at = -inf
 
     def admits_connection(self, eventual_bytes: int = 0) -> bool:
-        """`eventual_bytes` is what the listener's connections are expected to grow to."""
+        """Whether a connection may be accepted. The listener's connections are expected to grow to `eventual_bytes`."""
         return max(self.ledger.used_bytes, eventual_bytes) < CONNECTION_FILL * self.ledger.max_bytes
 
     # The kernel charges a cgroup for the sockets' queues, but they fill faster than they could be measured. So each
     # connection gets a cap that falls with their number, and a server with few of them has no noticeable cap.
 
     def socket_bytes(self, min_bytes: int, max_bytes: int) -> int:
-        """The cap of a new connection, for its unsent output."""
+        """Returns the cap on the unsent output of a new connection."""
         return min(max_bytes, max(min_bytes, self.ledger.max_bytes // (8 * max(1, self.connections))))
 
     def first_window_bytes(self, max_bytes: int) -> int:
-        """A window cannot be taken back, and all connections may use theirs at once. With the square of their number,
-        the sum stays below half of the pool, apart from the minimum that HTTP/2 gives to each."""
+        """Returns the receive window of a new connection.
+
+        A window cannot be taken back, and all connections may use theirs at once. With the square of their number,
+        the sum stays below half of the pool, apart from the minimum that HTTP/2 gives to each.
+        """
         share_bytes = self.ledger.max_bytes // max(8, 8 * self.connections, self.connections**2)
         return min(max_bytes, max(MIN_WINDOW_BYTES, share_bytes))
 
@@ -84,7 +87,7 @@ class MemoryPool:
         return max(MIN_WINDOW_BYTES, MIB // senders, min(4 * window_bytes, free_bytes // (4 * senders - 2)))
 
     def tick(self) -> None:
-        """Call it once or twice a second."""
+        """Updates the tenants, senders and pressure, and trims the heap if needed. Call it once or twice a second."""
         self.ledger.review_tenants()
         self._senders, self._earlier_senders = set(), len(self._senders)
         now = self._now()
@@ -98,7 +101,7 @@ class MemoryPool:
             release_free_memory()
 
     def usage(self) -> dict[str, int]:
-        """In bytes, by purpose."""
+        """Returns the bytes in use for each purpose."""
         usage = self.ledger.by_purpose.copy()
         usage[CALLS] += self.ledger.used_bytes - sum(usage.values())
         return usage

@@ -37,8 +37,8 @@ class _Waiter(NamedTuple):
     size_bytes: int
 
     def rank(self, prefers_small: bool) -> tuple[int, int, int]:
-        """What it has received itself does not count, or a request would fall behind by making progress. That
-        includes the input that was in flight when it began to wait."""
+        """Returns the key by which waiters resume. The request's own input does not count, or it would fall behind by
+        making progress. That includes the input that was in flight when it began to wait."""
         held_bytes, size_bytes = self.account.size_bytes - self.own_bytes(), self.size_bytes if prefers_small else 0
         return self.account.tenant.size_bytes.bit_length(), held_bytes.bit_length(), size_bytes.bit_length()
 
@@ -76,6 +76,7 @@ class Waiters:
         self._poll_soon()
 
     def try_grant(self, key: Hashable, account: Account, size_bytes: int) -> bool:
+        """Gives a request its memory grant if the pool has the capacity, and returns whether it did."""
         if (now := self._now()) >= self._recent_until:
             self._recent_bytes, self._recent_until = 0, now + RECENT_S
         active_bytes = max(0, self._granted_bytes - self.stalled_bytes)
@@ -111,7 +112,7 @@ class Waiters:
         return len(self.grants) == 1 or self._granted_bytes <= 2 * self._ledger.min_progress_bytes
 
     def remove(self, key: Hashable) -> None:
-        """The work is finished, whether it waits, has a grant or has needed neither."""
+        """Forgets work that is finished, whether it waits, has a memory grant or has needed neither."""
         self._waiting.pop(key, None)
         if key in self.grants:
             self._granted_bytes -= self.grants.pop(key)

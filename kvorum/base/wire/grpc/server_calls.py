@@ -267,7 +267,9 @@ class UnaryCall(Stream, ServerCall):
             waiters.add(self, self.account, partial(self._try_grant, size_bytes), lambda: reader.held_bytes, size_bytes)
 
     def _try_grant(self, size_bytes: int) -> bool:
-        connection, gate, pool = self.connection, self.connection.gate, self.connection.shared.pool
+        connection = self.connection
+        gate = connection.gate
+        pool = connection.shared.pool
         has_capacity = gate.granted_bytes < connection.limits.throttle_bytes
         if not (has_capacity and pool.waiters.try_grant(self, self.account, size_bytes)):
             return False
