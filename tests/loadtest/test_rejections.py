@@ -15,8 +15,7 @@ from kvorum.base.net.listeners import bind_tcp
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.request_kinds import MAY_RELEASE
 from kvorum.base.tenancy.time_slices import TimeSlices
-from kvorum.base.wire import server
-from kvorum.base.wire.accepted_protocol import AcceptedProtocol
+from kvorum.base.wire import accepted_protocol, server
 from kvorum.base.wire.admission.gate import Gate
 from kvorum.base.wire.admission.input_budget import InputBudget
 from kvorum.base.wire.admission.pool import MemoryPool
@@ -253,10 +252,10 @@ def tenant_rate(stub):
 
 
 def shedding_proxy(stub):
-    stub.patch(server, "_DISMISS_AFTER_S", 0)
+    stub.patch(accepted_protocol, "_DISMISS_AFTER_S", 0)
     stub.patch(stub.server, "is_shedding", True)
     stub.patch(stub.server, "resets_backoff", True)
-    stub.count(AcceptedProtocol, "_dismiss", attempts=1)
+    stub.count(accepted_protocol.AcceptedProtocol, "_dismiss", attempts=1)
 
 
 def interrupting(interrupt):
