@@ -33,7 +33,7 @@ class Leadership:
         self._valid_until = -inf
 
     def on_leadership(self, term: int, leader: int, catch_up_to: int, single_voter: bool, now: float) -> bool:
-        """Handles a leadership notification. Returns whether raft revoked the read grant and awaits an acknowledgement."""
+        """Handles a leadership notification. Returns whether raft awaits the return of its read grant."""
         assert term >= self.term, "raft went back to an earlier term"
         grant_revoked = self._single_voter and not single_voter
         same_term_and_leader = term == self.term and leader == self.leader
