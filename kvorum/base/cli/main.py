@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import os
 import sys
 from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from kvorum.base.cli.commands import (
     COMPLETE,
@@ -27,6 +28,9 @@ from kvorum.base.cli.commands import (
 )
 from kvorum.base.cli.flags import BadFlag, HelpRequested
 from kvorum.base.runtime.platforms import known_signals
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
 
 
 def run(root: Command, arguments: Sequence[str]) -> int:
@@ -83,6 +87,7 @@ def main(root: Command, run_command: Callable[[Command, Sequence[str]], int] = r
         if getattr(sys, name) is None:  # closed by the parent
             stream = open(os.devnull, mode, errors="replace")  # noqa: SIM115, PTH123  # it lasts as long as the process
             setattr(sys, name, stream)
+    _complete_short_writes()
     try:
         code = run_command(root, sys.argv[1:])
         sys.stdout.flush()
@@ -93,6 +98,23 @@ def main(root: Command, run_command: Callable[[Command, Sequence[str]], int] = r
     except KeyboardInterrupt:
         _exit_by_signal("SIGINT")
     os._exit(code)
+
+
+class _FlushingWriter(io.BufferedWriter):
+    """Writes all data immediately, or raises OSError."""
+
+    def write(self, data: ReadableBuffer, /) -> int:
+        size_bytes = super().write(data)
+        self.flush()
+        return size_bytes
+
+
+def _complete_short_writes() -> None:
+    """Replaces an unbuffered stdout (PYTHONUNBUFFERED), which silently drops the rest of a partial write."""
+    stdout = sys.stdout
+    if isinstance(stdout.buffer, io.RawIOBase):
+        writer = _FlushingWriter(stdout.buffer)
+        sys.stdout = io.TextIOWrapper(writer, stdout.encoding, stdout.errors, newline="\n", write_through=True)
 
 
 def _exit_by_signal(name: str) -> NoReturn:

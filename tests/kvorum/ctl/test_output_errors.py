@@ -38,3 +38,17 @@ def test_closed_pipe_kills_the_command_with_sigpipe():
     )
     os.close(write_fd)
     assert (result.returncode, result.stderr) == (-signal.SIGPIPE, b"")
+
+
+@pytest.mark.parametrize("unbuffered", ["", "1"])
+def test_output_that_fits_only_in_part_is_an_error(tmp_path, unbuffered):
+    result = subprocess.run(
+        ["bash", "-c", 'ulimit -f 1; "$@" --help >output', "-", *KVORUMCTL],
+        capture_output=True,
+        text=True,
+        cwd=tmp_path,
+        env=environment() | {"PYTHONUNBUFFERED": unbuffered, "PYTHONDONTWRITEBYTECODE": "1"},
+        check=False,
+    )
+    assert (result.returncode, result.stderr) == (1, "Error: file too large\n")
+    assert (tmp_path / "output").stat().st_size == 1024
