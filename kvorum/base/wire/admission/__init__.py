@@ -14,7 +14,7 @@ a large read                             | 70 to 87.5  | waits without its data 
 a new watch                              | 70 to 95    | waits                       | `Account.fits_watch`
     test_each_heavy_client_harms_only_itself[leaked_watches]
 16 open calls or more, and no stream     | 70 to 95    | the socket is not read      | `Gate.must_pause`
-    test_each_heavy_client_harms_only_itself[uploads]
+    test_connection_with_many_calls_and_no_stream_is_paused_before_its_calls_are_rejected
 a request that has stalled for 5 s       | 70          | is rejected                 | `Output._relieve`
     test_half_received_request_is_rejected_only_if_it_stalls_while_the_pool_is_short
 a response that has stalled for 5 s      | 70          | is aborted                  | `Output._relieve`

@@ -199,6 +199,25 @@ def test_stalled_uploads_do_not_take_the_last_grant_one_after_another():
     run_mix(2, [leaked_watches, stalled_uploads, uploads])
 
 
+@pytest.mark.parametrize(
+    ("calls", "has_stream", "is_paused"), [(16, False, True), (15, False, False), (16, True, False)]
+)
+def test_connection_with_many_calls_and_no_stream_is_paused_before_its_calls_are_rejected(calls, has_stream, is_paused):
+    with World(calls_per_s=0) as world:
+        client = Client(world)
+        world.pool.account.charge(int(0.88 * POOL_BYTES), accounts.CONNECTIONS)
+        if has_stream:
+            client.call(methods.KEEP_ALIVE, is_stream=True)
+        for _ in range(calls):
+            client.call(methods.PUT)
+        world.step()
+        assert client.is_paused == is_paused
+        world.calls_per_s = 4000
+        for _ in range(3):
+            world.step()
+        assert not client.is_paused and client.outcomes == {(methods.PUT, 0, ""): calls}
+
+
 def test_announced_sizes_take_no_memory():
     with World(calls_per_s=100) as world:
         for client in [Client(world) for _ in range(40)]:
