@@ -55,12 +55,12 @@ from kvorum.node.initial_cluster import format_initial_cluster
 from kvorum.node.processes import listeners
 from kvorum.node.processes.data_watch import wait_until_settled
 from kvorum.node.processes.supervisor import ExitStatus, Supervisor
+from kvorum.node.remote.remote_cluster import RemoteCluster
 from kvorum.node.start import bootstrap
 from kvorum.node.start.bootstrap import RemoteLookups, RemoteOptions
 from kvorum.node.start.discovery import discover
 from kvorum.node.start.first_start import ClusterFull
 from kvorum.node.start.interrupt import Interrupted
-from kvorum.node.start.remote_cluster import RemoteCluster
 
 STORE_PACKAGE: Final = "rocksdict"
 
@@ -258,7 +258,7 @@ def _remote_lookups(config: Config, log: Logger) -> RemoteLookups:
 def _query_peers(config: Config, log: Logger, urls: Sequence[str], options: RemoteOptions) -> RemoteCluster | None:
     if not urls:
         return None
-    from kvorum.node.start import remote_http  # lazy: slow to import and rarely needed
+    from kvorum.node.remote import remote_http  # lazy: slow to import and rarely needed
 
     try:
         return remote_http.fetch_cluster(urls, config.peer_tls, options.timeout_s, log, options.log_level)

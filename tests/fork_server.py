@@ -33,7 +33,7 @@ PRELOADED = {
         "kvorum.node.raft.process",
         "kvorum.node.watch.process",
         "kvorum.node.front.process",
-        "kvorum.node.start.remote_http",
+        "kvorum.node.remote.remote_http",
         "kvorum.node.front.v2.routes",
         "kvorum.node.apply.v2.machine",
         "encodings.idna",

@@ -30,8 +30,8 @@ from kvorum.node.config import Config, PeerTls
 from kvorum.node.identity import read_identity
 from kvorum.node.join.calls import TIMEOUT_S, send_all
 from kvorum.node.join.waiting import JOIN_STATUS, Call
-from kvorum.node.start.remote_cluster import REQUIRES_HEADER
-from kvorum.node.start.remote_http import connection_to
+from kvorum.node.remote.remote_cluster import REQUIRES_HEADER
+from kvorum.node.remote.remote_http import connection_to
 from kvorum.pb.join_pb2 import JoinStatus, JoinStatusRequest
 from kvorum.server.status.summary import Cluster
 

@@ -14,7 +14,7 @@ from kvorum.node.flags.legacy import LEGACY_FLAGS, PREFIX, RENAMED
 from kvorum.node.flags.table import FLAGS, IGNORED, NO_EFFECT, SETTINGS
 from kvorum.node.flags.values import ValueKind
 from kvorum.node.flags.yaml_text import read_yaml
-from kvorum.node.start.remote_cluster import RemoteMember
+from kvorum.node.remote.remote_cluster import RemoteMember
 
 _DROPPED: Final = (
     *("data-dir", "wal-dir", "config-file", "force-new-cluster", "version"),

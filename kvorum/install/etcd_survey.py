@@ -34,8 +34,8 @@ from kvorum.node.datadir import NEW_WAL_BYTES
 from kvorum.node.join.calls import TIMEOUT_S, send_all
 from kvorum.node.join.staging import SPACE_FACTOR
 from kvorum.node.join.waiting import JOIN_STATUS, JOIN_WITHDRAW, Call
-from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, RemoteMember, read_cluster_id, read_members
-from kvorum.node.start.remote_http import connection_to
+from kvorum.node.remote.remote_cluster import CLUSTER_ID_HEADER, RemoteMember, read_cluster_id, read_members
+from kvorum.node.remote.remote_http import connection_to
 from kvorum.pb.join_pb2 import JoinStatus, JoinStatusRequest
 from kvorum.pb.rpc_pb2 import HashKVRequest, StatusRequest
 

@@ -21,8 +21,8 @@ from kvorum.node.links.link_zmq import BlockingReader, Links
 from kvorum.node.membership import Membership
 from kvorum.node.processes.child import THREAD_SWITCH_S, ChildContext
 from kvorum.node.processes.start_gate import confirm_store
-from kvorum.node.start import old_peers
-from kvorum.node.start.remote_cluster import RemoteCluster
+from kvorum.node.remote import old_peers
+from kvorum.node.remote.remote_cluster import RemoteCluster
 
 
 def main(child: ChildContext) -> None:
@@ -41,7 +41,7 @@ def main(child: ChildContext) -> None:
 
 def _check_peers(child: ChildContext, logger: Logger, membership: Membership) -> None:
     def fetch(urls: Sequence[str]) -> RemoteCluster | None:
-        from kvorum.node.start import remote_http  # lazy: only the first start after an old release needs it
+        from kvorum.node.remote import remote_http  # lazy: only the first start after an old release needs it
 
         return remote_http.fetch_cluster(urls, child.config.peer_tls, old_peers.TIMEOUT_S, logger, Level.DEBUG)
 

@@ -147,7 +147,7 @@ class FrontProcess:
 
 
 def _start_corruption_checks(front: Front, view: LocalMemberView, loop: asyncio.AbstractEventLoop) -> None:
-    from kvorum.node.start import remote_http  # lazy: slow to import and rarely needed
+    from kvorum.node.remote import remote_http  # lazy: slow to import and rarely needed
 
     child, config, member, logger = front.child, front.child.config, front.member, front.runtime.logger
 

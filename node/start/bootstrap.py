@@ -13,9 +13,10 @@ from kvorum.node.cluster_settings import quota_flag
 from kvorum.node.config import ClusterState, Config
 from kvorum.node.disk_state import claim_identity, describe_loss, evaluate, read_state
 from kvorum.node.identity import MemberIdentity
-from kvorum.node.start import first_start, old_peers
+from kvorum.node.remote import old_peers
+from kvorum.node.remote.remote_cluster import RemoteCluster
+from kvorum.node.start import first_start
 from kvorum.node.start.first_start import Members
-from kvorum.node.start.remote_cluster import RemoteCluster
 
 
 class RemoteOptions(NamedTuple):

@@ -11,8 +11,8 @@ from kvorum.base.runtime.exit import PermanentFailure, StartFailed
 from kvorum.node.identity import InitialMember, MemberIdentity
 from kvorum.node.initial_cluster import format_initial_cluster
 from kvorum.node.peer_urls import describe_url_mismatch
+from kvorum.node.remote.remote_cluster import RemoteCluster, RemoteMember
 from kvorum.node.start import ids
-from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember
 
 Members = Mapping[str, Sequence[Url]]
 """Parsed --initial-cluster: peer URLs by name."""

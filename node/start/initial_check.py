@@ -18,7 +18,7 @@ from kvorum.node.apply.mvcc.hashing import HashRun
 from kvorum.node.corruption import Finding, PeerHash, StoreHash, compare_hashes, comparison_log_fields
 from kvorum.node.membership import TABLE, Membership
 from kvorum.node.processes.child import ChildContext
-from kvorum.node.start import remote_http
+from kvorum.node.remote import remote_http
 from kvorum.node.start.peer_hashes import FetchHash, PeerMember, fetch_peer_hash
 
 SLICE_ROWS: Final = 10_000

@@ -10,7 +10,7 @@ from kvorum.base.net.urls import Url
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire import tls as wire
 from kvorum.node.config import V2Discovery
-from kvorum.node.start.remote_http import connection_to
+from kvorum.node.remote.remote_http import connection_to
 from kvorum.node.start.v2_registry import Reply, Unreachable
 
 WATCH_TIMEOUT_S: Final = 30.0

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 
 from kvorum.base.net.urls import Url, parse_url
-from kvorum.node.start.remote_cluster import RemoteMember
+from kvorum.node.remote.remote_cluster import RemoteMember
 
 
 class Endpoints:

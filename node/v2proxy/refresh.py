@@ -11,7 +11,7 @@ from kvorum.base.net.urls import Url, parse_url
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.config import Config
 from kvorum.node.datadir import DataDirError
-from kvorum.node.start.remote_cluster import RemoteMember, read_members
+from kvorum.node.remote.remote_cluster import RemoteMember, read_members
 from kvorum.node.v2proxy import state
 from kvorum.node.v2proxy.endpoints import Endpoints, client_urls
 from kvorum.node.v2proxy.upstream import CONNECTION_ERRORS, connect, error_text, host_header

@@ -6,9 +6,9 @@ import pytest
 
 from kvorum.pb import rpc_pb2 as rpc
 from tests.calls import Api
+from tests.console.actions import click, put_many, see
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.console.command import running_console
-from tests.console.test_states import click, put_many, see
 from tests.servers import start_etcd, start_kvorum, start_proxy
 
 pytestmark = [pytest.mark.live, pytest.mark.full, needs_chromium]

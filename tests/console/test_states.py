@@ -9,6 +9,7 @@ from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind, wait_until
 from loadtest.harness.replicas import running_replica
 from tests.calls import Api
+from tests.console.actions import click, put_many, see
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.console.command import running_console
 from tests.servers import start_kvorum, start_proxy
@@ -42,20 +43,6 @@ def page(browser, member):
         page.on("pageerror", lambda error: errors.append(str(error)))
         yield page
         assert not errors
-
-
-def click(page, name):
-    page.get_by_role("button", name=name, exact=True).click()
-
-
-def see(page, text):
-    page.get_by_text(text).first.wait_for()
-
-
-def put_many(api, keys, lease=0):
-    for start in range(0, len(keys), 100):
-        puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=key, lease=lease)) for key in keys[start : start + 100]]
-        api(rpc.TxnRequest(success=puts))
 
 
 def open_live(page, prefix):

@@ -27,8 +27,8 @@ from kvorum.node.apply.mvcc.engine import MIB, database_exists, link_files
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.store import Store
 from kvorum.node.membership import TABLE, Membership
+from kvorum.node.remote.old_peers import OldPeer
 from kvorum.node.snapshot_files import Files
-from kvorum.node.start.old_peers import OldPeer
 
 RETRY_S: Final = 1.0
 """Retry interval for opening the database on a full disk."""

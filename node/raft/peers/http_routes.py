@@ -22,7 +22,7 @@ from kvorum.node.corruption import (
     pack_hash_response,
     read_hash_request,
 )
-from kvorum.node.start.remote_cluster import CLUSTER_ID_HEADER, KVORUM_VERSION_HEADER, QUOTA_HEADER, REQUIRES_HEADER
+from kvorum.node.remote.remote_cluster import CLUSTER_ID_HEADER, KVORUM_VERSION_HEADER, QUOTA_HEADER, REQUIRES_HEADER
 from kvorum.pb.rpc_pb2 import Member
 
 _NOT_DECIDED: Final = "not_decided"

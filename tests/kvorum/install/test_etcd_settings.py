@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.install import member_file
 from kvorum.install.etcd_settings import membership_obstacles, membership_settings, translate
-from kvorum.node.start.remote_cluster import RemoteMember
+from kvorum.node.remote.remote_cluster import RemoteMember
 
 DEFAULTS = {"name": "default", "initial-advertise-peer-urls": "http://localhost:2380"}
 FILE = b"""

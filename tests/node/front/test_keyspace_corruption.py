@@ -14,7 +14,7 @@ from kvorum.node.apply.mvcc.rows import HISTORY, HISTORY_END
 from kvorum.node.corruption import FUTURE_REVISION
 from kvorum.node.front.keyspaces.corruption import MAX_PASS_S, KeyspaceChecker
 from kvorum.node.links.requests import ADDRESS, Op
-from kvorum.node.start.remote_http import fetch_hash
+from kvorum.node.remote.remote_http import fetch_hash
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.pb.rpc_pb2 import StatusRequest
 from loadtest.harness.cluster import running_cluster

@@ -10,7 +10,7 @@ from kvorum.node.apply.mvcc.database import FORMAT, USERS_FORMAT
 from kvorum.node.capabilities import AUTH, CAPABILITIES, THIS_RELEASE, Capability, Release, published_version
 from kvorum.node.links.frames import Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.requests import INTERNAL_USER, Op, iter_batches, pack_batch, pack_record
-from kvorum.node.start.remote_cluster import incompatibility
+from kvorum.node.remote.remote_cluster import incompatibility
 from kvorum.pb.internal_pb2 import Publish
 from tests.node.apply.entries import INCARNATION
 from tests.node.apply.fakes import FRONT

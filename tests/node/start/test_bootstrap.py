@@ -12,6 +12,7 @@ from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.node.datadir import DataDirError, prepare
 from kvorum.node.identity import MemberIdentity, read_identity
+from kvorum.node.remote.remote_cluster import RemoteCluster, RemoteMember
 from kvorum.node.start.bootstrap import (
     BOOTSTRAP_OPTIONS,
     JOIN_OPTIONS,
@@ -20,7 +21,6 @@ from kvorum.node.start.bootstrap import (
     load_or_create_identity,
 )
 from kvorum.node.start.first_start import bootstrap_identity
-from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember
 from tests.node.flags.parsing import config
 
 URLS = {"a": "http://a:1", "b": "http://b:1", "c": "http://c:1"}

@@ -12,7 +12,8 @@ from kvorum.base.net.urls import parse_urls
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.node.config import ClusterState, Config
-from kvorum.node.start import remote_http
+from kvorum.node.remote import remote_http
+from kvorum.node.remote.remote_cluster import RemoteCluster, RemoteMember
 from kvorum.node.start.first_start import (
     bootstrap_identity,
     check_bootstrap_flags,
@@ -20,7 +21,6 @@ from kvorum.node.start.first_start import (
     check_not_bootstrapped,
     join_identity,
 )
-from kvorum.node.start.remote_cluster import RemoteCluster, RemoteMember
 from kvorum.pb.rpc_pb2 import MemberAddRequest, MemberListRequest
 from loadtest.harness.launcher import Kind, Port, Server
 from tests.calls import Api

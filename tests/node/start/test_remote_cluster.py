@@ -18,8 +18,8 @@ from kvorum.base.net.http import RESPONSE_MAX_BYTES
 from kvorum.base.net.self_signed import write_certificate
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.node.config import PeerTls
-from kvorum.node.start import remote_http
-from kvorum.node.start.remote_cluster import (
+from kvorum.node.remote import remote_http
+from kvorum.node.remote.remote_cluster import (
     RemoteCluster,
     RemoteMember,
     incompatibility,

@@ -10,7 +10,7 @@ from kvorum.base.wire.server import Server
 from kvorum.errors import Status
 from kvorum.node.corruption import PeerHash, StoreHash
 from kvorum.node.raft.peers.http_routes import HASH_REQUEST_MAX_BYTES, PeerRoutes
-from kvorum.node.start.remote_http import fetch_hash as query_peer_hash
+from kvorum.node.remote.remote_http import fetch_hash as query_peer_hash
 from tests.node.flags.parsing import config
 from tests.node.raft.peers.members import run
 from tests.waiting import DEADLINE_S

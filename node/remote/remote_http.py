@@ -12,7 +12,7 @@ from kvorum.base.net.urls import Url, parse_url
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.node.config import PeerTls
 from kvorum.node.corruption import KEYSPACE_HASH_PATH, PeerHash, pack_hash_request, read_hash_response
-from kvorum.node.start.remote_cluster import (
+from kvorum.node.remote.remote_cluster import (
     CLUSTER_ID_HEADER,
     KVORUM_VERSION_HEADER,
     QUOTA_HEADER,

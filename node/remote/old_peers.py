@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.base.runtime.exit import PermanentFailure
 from kvorum.node.capabilities import release_of
 from kvorum.node.membership import Membership
-from kvorum.node.start.remote_cluster import RemoteCluster, is_too_old, old_release_reason
+from kvorum.node.remote.remote_cluster import RemoteCluster, is_too_old, old_release_reason
 
 TIMEOUT_S: Final = 2.0
 """For each peer that is queried."""
