@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.install.interfaces import Release
+from kvorum.node.remote.remote_cluster import is_too_old, old_release_reason
 from kvorum.server.status.facts import Facts
 from kvorum.server.status.summary import Cluster
 
@@ -19,6 +20,8 @@ class Cause(Enum):
     NO_LOCK = auto()
     """The cluster grants no lock, or is unavailable without any one member."""
     OTHER_DATA = auto()
+    OLD_PEER = auto()
+    """Another member runs a release beside which this one would not start."""
 
 
 class Obstacle(NamedTuple):
@@ -47,6 +50,8 @@ def stop_obstacle(
     member = next((member for member in members if member.id == member_id), None)
     if member is None:  # It was removed, so no quorum depends on it.
         return None
+    if old := next((other for other in members if other is not member and is_too_old(other.release)), None):
+        return Obstacle(f"{old.label} {old_release_reason(old.release)}", Cause.OLD_PEER)
     if summary["voters"] < MIN_VOTERS and not member.is_learner:
         reason = f"with fewer than {MIN_VOTERS} voters, the cluster is unavailable while one is stopped"
         return Obstacle(reason, Cause.NO_LOCK)
@@ -71,6 +76,8 @@ def advice(cause: Cause, good_release: str) -> str:
             return f"{text} {go_back_advice(good_release)}".rstrip()
         case Cause.UNKNOWN_MEMBERS:
             return "If the cluster needs credentials, set kvorumctl's variables, such as KVORUMCTL_CERT."
+        case Cause.OLD_PEER:
+            return 'See "Releases before 0.31.0" in the manual\'s page on upgrading.'
         case Cause.NO_LOCK | Cause.OTHER_DATA:
             return "To go ahead without the lock, add --skip-lock, on one member at a time."
 

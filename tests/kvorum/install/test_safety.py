@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.install.safety import advice, stop_obstacle
+from kvorum.install.safety import Cause, advice, stop_obstacle
 from kvorum.server.status.facts import Alarm, Facts
 
 
@@ -39,3 +39,17 @@ def test_member_must_not_stop_if_that_is_not_certain_to_be_safe(facts, error, re
 def test_no_override_is_advised_while_the_quorum_needs_the_member(facts):
     text = advice(stop_obstacle(members(3, [1], **facts), "", "0", 0).cause, "/opt/good")
     assert "--" not in text and "`/opt/good/bin/kvorum upgrade`" in text
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_member_does_not_stop_beside_one_that_would_reject_its_start(count):
+    obstacle = stop_obstacle(members(count, release="0.30.0"), "", "0", 0)
+    assert obstacle.cause is Cause.OLD_PEER and not obstacle.is_temporary
+    assert "runs release 0.30.0, but rolling upgrades begin at 0.31.0" in obstacle.reason
+    assert "--" not in advice(obstacle.cause, "")
+
+
+@pytest.mark.parametrize(("count", "release", "cause"), [(3, "0.31.0", None), (1, "0.30.0", Cause.NO_LOCK)])
+def test_release_is_no_obstacle_without_an_old_peer(count, release, cause):
+    obstacle = stop_obstacle(members(count, release=release), "", "0", 0)
+    assert (obstacle and obstacle.cause) is cause
