@@ -168,9 +168,16 @@ class Faults:
         for client in site.clients:
             if not client.is_assigned or client.admission.renewed_s < inf:
                 client.excuses.add(self._world.now_s, seconds + RECOVERY_S)
+        began_s = self._world.now_s
+        suspended = [client for client in site.clients if client.excuses.overlap(began_s, began_s)]
         for proxy in site.proxies:
             proxy.reload({"name": "north", "endpoints": ["192.0.2.100:2379"]})
-        await asyncio.sleep(seconds)
+        for _ in range(8):
+            await asyncio.sleep(seconds / 8)
+            # A suspended client notices only when it resumes that it had already lost a connection.
+            for client in suspended:
+                if not client.is_assigned:
+                    client.excuses.add(self._world.now_s, began_s + seconds + RECOVERY_S - self._world.now_s)
         for proxy in site.proxies:
             proxy.reload()
 
