@@ -211,7 +211,7 @@ def test_etcd_snapshot_is_imported_and_live_etcd_is_followed_into_a_keyspace(clu
         assert list_keyspaces(east, "copy") == []
         assert "revision 21, with 7 keys" in ctl(east, f"keyspace import copy {path} --bump-revision=0")
         assert east.client(keyspace="copy", **ROOT).hash_keys().hash == old.hash_keys().hash
-        assert "require members" in ctl(etcd, "keyspace list", 1)
+        assert "require kvorum's members" in ctl(etcd, "keyspace list", 1)
 
         line = f"--keyspace=live replica follow --source={etcd.address}"
         follow_until_verified(east, line)
