@@ -320,7 +320,7 @@ def creates_cluster_while_a_listed_member_is_silent(patch: Patch) -> None:
 
     def check_init(self: WaitingMember, statuses: Any, failures: str) -> None:
         if not statuses or any(status.cluster_id for status in statuses.values()):
-            raise waiting._reject("a member has data")
+            raise waiting.rejection("a member has data")
 
     agree = WaitingMember.agree
 
