@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.systemd.machines import HOME, at_once, eventually
 
-MANUAL_COMMIT = "ab7aa8a"
+
 UNITS = {"member": "kvorum", "proxy": "kvorum-proxy", "gateway": "kvorum-gateway", "backup": "kvorum-backup"}
 BACKUP = "/var/lib/kvorum-backup/main"
 CREATE_KEYS = "(umask 077; openssl rand -base64 32 > backup.keys)"
@@ -104,10 +104,10 @@ class Deployment:
         self.type(self.first, CREATE_KEYS)
         self.install(self.first, "backup")
 
-    def deploy_by_hand(self):
-        """Follows install.md, deployment.md and backup.md of MANUAL_COMMIT."""
+    def deploy_by_hand(self, commit):
+        """Follows install.md, deployment.md and backup.md of that release."""
         first = self.first
-        source = subprocess.check_output(["git", "archive", MANUAL_COMMIT], cwd=Path(__file__).parents[2])
+        source = subprocess.check_output(["git", "archive", commit], cwd=Path(__file__).parents[2])
         install = """mkdir kvorum; tar -x -C kvorum
             /usr/bin/python3 -m venv /opt/kvorum
             /opt/kvorum/bin/pip install ./kvorum

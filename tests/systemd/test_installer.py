@@ -16,6 +16,7 @@ import pytest
 from tests.systemd.deployment import BACKUP, UNITS, Deployment, version_of
 from tests.systemd.load import Load
 from tests.systemd.machines import bare_machines, eventually
+from tests.upgrade.releases import OLDEST_ROLLING, WITH_REVOKED_NAMES
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -156,7 +157,7 @@ def assert_edits_apply(site):
 class TestAdoption:
     def test_manual_installation_keeps_its_data_edits_and_timer(self, unpacked):
         site = unpacked
-        site.deploy_by_hand()
+        site.deploy_by_hand(OLDEST_ROLLING)
         edit_as_operator(site)
         site.assert_healthy()
         site.assert_timer_saves_a_snapshot()
@@ -178,3 +179,21 @@ class TestAdoption:
         before = site.invocations()
         site.upgrade(VERSION)
         assert site.invocations() == before
+
+
+class TestOldRelease:
+    def test_rolling_upgrade_stops_no_member_and_a_joint_restart_keeps_the_cluster(self, unpacked):
+        site = unpacked
+        site.deploy_by_hand(WITH_REVOKED_NAMES)
+        site.assert_healthy()
+        ids = site.member_ids()
+        before = site.invocations()
+        with pytest.raises(AssertionError, match=r"rolling upgrades begin at 0\.31\.0"):
+            site.upgrade(VERSION)
+        assert site.invocations() == before
+        for member in site.members:
+            member.run("systemctl stop kvorum")
+        site.upgrade(VERSION)
+        site.assert_healthy()
+        site.assert_release()
+        assert site.member_ids() == ids

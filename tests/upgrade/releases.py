@@ -24,6 +24,9 @@ WITH_JOIN = "746a44b"
 WITH_IDENTITIES = "1387344d"
 """Release 0.25.0."""
 
+WITH_REVOKED_NAMES = "ab7aa8a"
+"""Release 0.27.0."""
+
 OLDEST_ROLLING = "e81351e9"
 """Release 0.31.0, the first from which rolling upgrades are promised."""
 
