@@ -1,6 +1,6 @@
 """Measures a release beside etcd, and writes the tables of docs/speed.md and the chart of README.md.
 
-The servers run from the archive of `make dist`, on its Python. The run takes about 25 minutes on two cores, and needs
+The servers run from the archive of `make dist`, on its Python. The run takes 20 to 25 minutes on two cores, and needs
 an idle machine. It writes no page unless all rounds succeed.
 """
 
