@@ -7,7 +7,6 @@ from pathlib import Path
 
 from tests.systemd.machines import HOME, at_once, eventually
 
-
 UNITS = {"member": "kvorum", "proxy": "kvorum-proxy", "gateway": "kvorum-gateway", "backup": "kvorum-backup"}
 BACKUP = "/var/lib/kvorum-backup/main"
 CREATE_KEYS = "(umask 077; openssl rand -base64 32 > backup.keys)"
