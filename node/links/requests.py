@@ -40,10 +40,8 @@ class AuthMethod(IntEnum):
 FORMAT_VERSION: Final = 1
 
 BATCH: Final = struct.Struct("<IBBHIQQQ")
-"""Length of the whole batch, format version, origin process, flags, count, member, incarnation, first sequence."""
-
-URGENT: Final = 1
-"""Batch flag: a leader before 0.23 accepts it despite apply's backlog (P5, `PriorityRequest`)."""
+"""Length of the whole batch, format version, origin process, an unused field, count, member, incarnation, first
+sequence. The unused field must be ignored, because stored entries may have 1 in it."""
 
 RECORD: Final = struct.Struct("<IBBH")
 """Payload length, op, flags, and the length of the packed user that precedes the body."""
@@ -168,12 +166,10 @@ class Batch(NamedTuple):
     end: int
 
 
-def pack_batch(
-    origin: int, member: int, incarnation: int, first_sequence: int, records: list[bytes], flags: int = 0
-) -> bytes:
+def pack_batch(origin: int, member: int, incarnation: int, first_sequence: int, records: list[bytes]) -> bytes:
     body = b"".join(records)
     header = BATCH.pack(
-        BATCH.size + len(body), FORMAT_VERSION, origin, flags, len(records), member, incarnation, first_sequence
+        BATCH.size + len(body), FORMAT_VERSION, origin, 0, len(records), member, incarnation, first_sequence
     )
     return header + body
 

@@ -12,7 +12,7 @@ from itertools import groupby
 from typing import Final, NamedTuple, TypeVar
 
 from kvorum.base.runtime.memory import shares
-from kvorum.node.links.requests import BATCH, iter_batches, iter_records, pack_batch
+from kvorum.node.links.requests import iter_batches, iter_records, pack_batch
 
 ENTRY_BYTES: Final = 1 << 20
 """An entry holds batches up to this size, unless one batch alone is larger."""
@@ -92,10 +92,10 @@ def split(proposals: Iterable[QueuedBatch], key_of: Callable[[bytes], _Key]) -> 
     """Splits batches into runs of records with equal keys. Request IDs do not change."""
     for queued in proposals:
         for batch in iter_batches(queued.data):
-            flags, sequence = BATCH.unpack_from(queued.data, batch.records_at - BATCH.size)[3], batch.first_sequence
+            sequence = batch.first_sequence
             for key, run in groupby(iter_records(queued.data, batch), key_of):
                 records = list(run)
-                data = pack_batch(batch.origin, batch.member, batch.incarnation, sequence, records, flags)
+                data = pack_batch(batch.origin, batch.member, batch.incarnation, sequence, records)
                 yield key, queued._replace(data=data)
                 sequence += len(records)
 

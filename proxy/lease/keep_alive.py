@@ -219,8 +219,7 @@ class KeepAliveStream:
 
 class _UpstreamKey(NamedTuple):
     tenant: Tenant | None
-    """An earlier member responds in order, so on a common stream one tenant's backlog would let the leases of others
-    expire."""
+    """etcd responds in order, so on a common stream one tenant's backlog would let the leases of others expire."""
     metadata: Fields
     is_relaying: bool
 

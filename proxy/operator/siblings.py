@@ -75,7 +75,7 @@ class Siblings:
         return [other for _, other in sorted(latest.items()) if other.routing == own.routing]
 
     def workers_since(self, since: float) -> list[ServerProcess]:
-        """The other proxies' workers that have reported since then. Those of older releases report no routing."""
+        """The other proxies' workers that have reported since then. Those of 0.31.0 report no routing."""
         own = self._status()
         recent = (other for reported_at, other in self._reports.values() if reported_at >= since)
         return [other for other in recent if other.address != own.address and other.routing in (own.routing, b"")]

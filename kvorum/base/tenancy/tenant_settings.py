@@ -26,8 +26,6 @@ COMMON_NAME: Final = "common name"
 AUTHORITY: Final = "authority"
 _ANY_PORT_OF: Final = "host"
 
-UNSUPPORTED: Final = "kvorum: a keyspace's weight, identities and limits require members of release 0.11.0 or later"
-
 _AUTHORITY: Final = re.compile(r"([a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\])(?::([1-9][0-9]{0,4}))?")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 _SERIAL_NUMBER: Final = re.compile(r"[0-9A-F]{1,64}")
@@ -81,7 +79,7 @@ def rate_limit(settings: Settings, rate: int) -> float | None:
 
 
 def has_tenant_settings(settings: Settings) -> bool:
-    """Whether any field is set that releases before 0.11.0 do not know."""
+    """Returns whether a field is set that only the operations which validate tenant settings may store."""
     lists = settings.common_names or settings.authorities or settings.revoked_certificates
     return bool(lists or settings.revoked_names or settings.weight or settings.watches or has_rate_limit(settings))
 

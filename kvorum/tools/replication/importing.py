@@ -190,7 +190,7 @@ class Importer(NamedTuple):
         for copy in (await self.target.catalog(self.name)).keyspaces:
             if copy.entry.id >> 32 == nonce:  # The request has succeeded, and only its response was lost.
                 return copy
-        raise ReplicationError('kvorum: capability "keyspace-restore" requires an upgrade of every member to 0.8.0')
+        raise ReplicationError(f'the new copy of keyspace "{self.name}" was deleted during the restore')
 
     async def _fill_or_delete(
         self, created: Description, file: SnapshotFile, action: ChangeRequest.Action, **options: int

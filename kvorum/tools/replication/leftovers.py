@@ -5,8 +5,7 @@ carries that keyspace's keys, leases and users. A *leftover* is something else t
 other named keyspaces, or settings that differ at the target. Every leftover is logged once.
 
 The cutover needs --leave-behind if the source has v2 keys or cannot list them, if it serves a named keyspace that has
-no usable replica, or if a revoked certificate would be valid again. It is rejected even with that flag if the source
-runs a kvorum release that would go on serving its v2 keys. This module only reads; it deletes nothing.
+no usable replica, or if a revoked certificate would be valid again. This module only reads; it deletes nothing.
 """
 
 from __future__ import annotations
@@ -29,8 +28,6 @@ class Leftover(NamedTuple):
 
     text: str
     needs_consent: bool = False
-    problem: str = ""
-    """If this is not empty, it is the reason why the cutover is rejected even with consent."""
 
 
 def format_names(entries: Iterable[CatalogEntry]) -> str:
@@ -43,7 +40,7 @@ def list_names(names: list[str]) -> str:
 
 
 async def named_entries(cluster: CatalogClient) -> list[CatalogEntry]:
-    """Returns the catalog entries of all named keyspaces. A release without named keyspaces has none."""
+    """Returns the catalog entries of all named keyspaces. A server without a catalog has none."""
     try:
         return [item.entry for item in (await cluster.catalog()).keyspaces]
     except WrongRole:
@@ -127,31 +124,27 @@ class LeftoverChecker:
 
     async def v2_leftovers(self, source: Source) -> list[Leftover]:
         if not source.describes_v2:
-            return await self._v2_leftovers_from_listing("") if await source.may_have_v2() else []
-        described = await source.describe(v2=True)
-        summary = described.v2
-        problem = "" if summary.all_members_stop else "the source's release would go on serving v2 keys: upgrade it"
-        if not described.HasField("v2"):
-            return await self._v2_leftovers_from_listing(problem)
+            return await self._v2_leftovers_from_listing() if await source.may_have_v2() else []
+        summary = (await source.describe(v2=True)).v2
         leftovers = []
         if summary.nodes:
             count = f"{'At least ' if summary.more else ''}{summary.nodes} v2 keys and directories"
-            leftovers.append(Leftover(f"{count}, which the source stops serving. {_COPY_V2}", True, problem))
+            leftovers.append(Leftover(f"{count}, which the source stops serving. {_COPY_V2}", needs_consent=True))
         if summary.accounts or summary.auth_enabled:
             leftovers.append(Leftover("v2 users and roles. Set them up at the target"))
         return leftovers
 
-    async def _v2_leftovers_from_listing(self, problem: str) -> list[Leftover]:
+    async def _v2_leftovers_from_listing(self) -> list[Leftover]:
         """Returns the v2 leftovers of a source that cannot summarize them, by listing the root of its v2 tree."""
         try:
             count = await self._source.connection.count_v2_nodes()
         except ReplicationError as error:
-            return [Leftover(f"Any v2 keys, which cannot be listed: {error}", True, problem)]
+            return [Leftover(f"Any v2 keys, which cannot be listed: {error}", needs_consent=True)]
         if count is None:
             return []
         if not count:
             return [Leftover("Any hidden v2 keys (_name), v2 users and roles. The v2 API lists no keys")]
-        return [Leftover(f"v2 keys under {count} top-level names, and any v2 users. {_COPY_V2}", True, problem)]
+        return [Leftover(f"v2 keys under {count} top-level names, and any v2 users. {_COPY_V2}", needs_consent=True)]
 
     def report(self, leftovers: list[Leftover]) -> None:
         """Logs the leftovers that it has not logged before."""
@@ -175,14 +168,10 @@ class LeftoverChecker:
 
     async def recheck(self, source: Source, final: Description) -> None:
         """Checks the v2 keys again after the source's freeze, because clients may have written some since `check`."""
-        if not final.entry.name:
-            self.require_consent(
-                [item for item in await self.v2_leftovers(source) if item.problem or not self._consent]
-            )
+        if not final.entry.name and not self._consent:
+            self.require_consent(await self.v2_leftovers(source))
 
     def require_consent(self, leftovers: list[Leftover]) -> None:
         self.report(leftovers)
-        if problem := next((item.problem for item in leftovers if item.problem), ""):
-            raise ReplicationError(problem)
         if not self._consent and any(item.needs_consent for item in leftovers):
             raise ReplicationError("the cutover would leave this data behind: pass --leave-behind to accept that")

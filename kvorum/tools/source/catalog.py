@@ -74,9 +74,6 @@ class CatalogClient:
         merged = Catalog()
         for page in await self.list_pages(ListRequest(names=names, usage=True, tombstones=tombstones), retry=True):
             merged.MergeFrom(page)
-        for index in reversed(range(len(merged.keyspaces))):
-            if not tombstones and is_tombstone(merged.keyspaces[index].entry):  # An earlier release has listed it.
-                del merged.keyspaces[index]
         merged.keyspaces.sort(
             key=lambda keyspace: (
                 keyspace.entry.name,
@@ -137,8 +134,6 @@ class CatalogClient:
         try:
             return await with_retries(lambda: self.connection.call(method, request))
         except ReplicationError as error:
-            if method is PROVISION and is_unimplemented(error):
-                raise WrongRole(f"{tenant_settings.UNSUPPORTED}; {error}") from None
             if error.status == errors.NO_SPACE:
                 raise ReplicationError("the cluster has a NOSPACE alarm: free disk space, and disarm it") from None
             if error.status != errors.KEYSPACE_EXISTS:

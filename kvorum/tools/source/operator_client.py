@@ -17,7 +17,7 @@ from typing import Any, Final, Literal
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.tenancy.tenant_settings import UNSUPPORTED, has_tenant_settings
+from kvorum.base.tenancy.tenant_settings import has_tenant_settings
 from kvorum.client.api import Method
 from kvorum.pb.operator_pb2 import (
     Attempt,
@@ -135,8 +135,6 @@ class OperatorClient:
         try:
             return await with_retries(lambda: self._connection.call(method, request))
         except ReplicationError as error:
-            if method is CONFIGURE and error.status and error.status.code == errors.Code.UNIMPLEMENTED:
-                raise ReplicationError(f"{UNSUPPORTED}; {error}", error.status) from None
             if error.status != errors.ENTRY_CHANGED:
                 raise
         current = await self.describe()
@@ -197,7 +195,7 @@ class OperatorClient:
         return (await self.describe(users=True)).users
 
     async def lease_ttls(self, ids: Iterable[int]) -> dict[int, int]:
-        """Returns the granted TTLs of those of these leases that exist. An earlier release returns all its leases."""
+        """Returns the granted TTLs of those of these leases that exist."""
         return {lease.ID: lease.TTL for lease in (await self.describe(leases=True, lease_ids=ids)).leases}
 
     async def list_leases(self, known_ttls: Mapping[int, int]) -> tuple[dict[int, int], int]:

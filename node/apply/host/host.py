@@ -98,7 +98,7 @@ class ProcessHost:
         run_dir: str | None = None,
         check_peers: Callable[[Membership], None] = lambda _membership: None,
     ) -> None:
-        """`check_peers` gets the stored members before anything is written, and may raise OldPeer."""
+        """`check_peers` gets the stored members before the store is opened for writing, and may raise OldPeer."""
         self._check_peers = check_peers
         self._confirm_store = confirm_store
         self._run_dir = run_dir

@@ -12,7 +12,7 @@ from kvorum.node.apply.machine.context import ExecutionContext, Handlers
 from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, SETTINGS_FORMAT, V2_FORMAT
-from kvorum.node.capabilities import ENABLES_AUTH, ORIGIN, PARKING, V2_STATES, VALUE_POINTERS, Capability, release_of
+from kvorum.node.capabilities import ENABLES_AUTH, ORIGIN, PARKING, VALUE_POINTERS, Capability, release_of
 from kvorum.node.links.requests import (
     Op,
 )
@@ -89,7 +89,7 @@ class ClusterState:
     def v2_summary(self) -> V2Summary:
         """For the tools that must not leave v2 data behind unnoticed."""
         summary = V2Summary() if self.v2 is None else self.v2.summary()
-        summary.all_members_stop = self._all_members_support(V2_STATES)
+        summary.all_members_stop = True
         return summary
 
     def _v2_write(self, body: bytes, may_overwrite: bool = False) -> bytes:

@@ -19,8 +19,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
-from kvorum.base.tenancy.tenant_settings import UNSUPPORTED
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import ApiError, Status
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.keyspaces.rate_shares import RateShares
 from kvorum.node.apply.leadership import Leadership
@@ -49,7 +48,6 @@ from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
 from kvorum.node.apply.reads.usage import read_usage
 from kvorum.node.apply.timing import ApplyTimer
-from kvorum.node.capabilities import TENANTS, release_of
 from kvorum.node.links import ops
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
 from kvorum.node.links.requests import (
@@ -517,9 +515,6 @@ class ReadDispatcher(SlicedReads):
         return b""
 
     def _share_rates(self, read: ReadRequest) -> bytes:
-        leader = release_of(self._machine.cluster.membership.version_of(self._leadership.leader))
-        if leader is not None and TENANTS.name not in leader.capabilities:
-            raise ApiError(Status(Code.FAILED_PRECONDITION, UNSUPPORTED))
         self._leader_barrier(read)
         return self._rate_shares.exchange(ShareRequest.FromString(read.body), self._now()).SerializeToString()
 

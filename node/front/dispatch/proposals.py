@@ -32,7 +32,7 @@ from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts,
 from kvorum.node.front.dispatch.windows import NO_WINDOW, KeyspaceWindows
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.ops import REQUEST_TYPES, Op, is_release_op
-from kvorum.node.links.requests import FIRST_CHANGE_SEQUENCE, NEVER_PROPOSED, URGENT, USER, AuthMethod, pack_record
+from kvorum.node.links.requests import FIRST_CHANGE_SEQUENCE, NEVER_PROPOSED, USER, AuthMethod, pack_record
 from kvorum.node.links.stats import Histograms
 
 MAX_PROPOSALS: Final = 20_000
@@ -63,13 +63,13 @@ class ProposalBatch:
 
 @dataclass(eq=False)
 class Proposals:
-    """`pack_batch` takes the first sequence, the records and the flags. `timeout_error` takes an arrival time (P12)."""
+    """`pack_batch` takes the first sequence and the records. `timeout_error` takes an arrival time (P12)."""
 
     table: CallTable
     windows: KeyspaceWindows
     _: KW_ONLY
     send: Send
-    pack_batch: Callable[[int, list[bytes], int], bytes]
+    pack_batch: Callable[[int, list[bytes]], bytes]
     new_batcher: Callable[..., Batcher]
     now: Callable[[], float]
     timeout_s: float
@@ -195,7 +195,7 @@ class Proposals:
             return
         self._send_batch()
         self._append(call, op, len(body), pack_record(op, body, user, address))
-        self._send_batch(URGENT)
+        self._send_batch()
 
     def send_change(self, call: ServerCall, op: int, body: bytes) -> None:
         """Sends a membership change or leadership transfer in a batch of its own, because raft inspects each one."""
@@ -207,7 +207,7 @@ class Proposals:
         self._next_change += 1
         self._changes.append(sequence)
         self.table[sequence] = new_pending(call, record, self.now())
-        self.send(Process.RAFT, Kind.CHANGES, self.pack_batch(sequence, [record], 0))
+        self.send(Process.RAFT, Kind.CHANGES, self.pack_batch(sequence, [record]))
 
     def _append(self, call: ServerCall, op: int, size_bytes: int, record: bytes) -> None:
         if not self._records:
@@ -219,7 +219,7 @@ class Proposals:
         self.next_sequence += 1
         self._size_bytes += size_bytes
 
-    def _send_batch(self, flags: int = 0) -> None:
+    def _send_batch(self) -> None:
         if records := self._records:
             sequences = range(self.next_sequence - len(records), self.next_sequence)
             self._sent.append(ProposalBatch(self._opened_at, sequences, self._size_bytes, self._non_put_ops))
@@ -227,7 +227,7 @@ class Proposals:
             self._sent_count += len(records)
             self._records, self._size_bytes, self._non_put_ops = [], 0, []
             self.batcher.on_sent(self.now(), len(self.table))
-            self.send(Process.RAFT, Kind.PROPOSALS, self.pack_batch(sequences.start, records, flags))
+            self.send(Process.RAFT, Kind.PROPOSALS, self.pack_batch(sequences.start, records))
 
     def on_acknowledged(self, last_sequence: int, now: float) -> None:
         """This proposal has completed or was parked, so no batch up to it is ahead of the open one any more."""

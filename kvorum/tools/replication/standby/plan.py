@@ -42,12 +42,9 @@ class SourceCluster(NamedTuple):
     applied_index: int
 
     def continues(self, progress: Progress) -> bool:
-        """Returns whether the cluster still has all the writes that it had when a replica recorded `progress`.
-
-        Releases before 0.11.0 report the applied index as 0, and then only the fingerprint counts.
-        """
+        """Returns whether the cluster still has all the writes that it had when a replica recorded `progress`."""
         is_same = self.fingerprint != 0 and self.fingerprint == progress.source_fingerprint
-        return is_same and not 0 < self.applied_index < progress.source_index
+        return is_same and self.applied_index >= progress.source_index
 
 
 class ReplicaClass(Enum):

@@ -84,7 +84,7 @@ def make_cutover(world, *, consent, summary=None, listing=None):
 @pytest.mark.parametrize(
     ("kind", "v2", "text"),
     [
-        (Kvorum, {"summary": V2Summary(nodes=3, all_members_stop=True)}, "3 v2 keys"),
+        (Kvorum, {"summary": V2Summary(nodes=3)}, "3 v2 keys"),
         (Etcd, {"listing": 2}, "v2 keys under 2 top-level names"),
         (Etcd, {"listing": ReplicationError("requires user authentication")}, "cannot be listed"),
     ],
@@ -102,15 +102,6 @@ async def test_cutover_needs_leave_behind_flag_if_source_has_v2_keys(kind, v2, t
     assert world.replica.active and text in process.log[0]
 
 
-@pytest.mark.parametrize("v2", [{"summary": V2Summary(nodes=1)}, {"listing": 1}], ids=["mixed", "earlier"])
-@simulated
-async def test_cutover_rejects_source_that_would_keep_serving_v2_despite_leave_behind(v2):
-    process, cutover = make_cutover(quiet_world(Kvorum), consent=True, **v2)
-    with pytest.raises(ReplicationError, match="upgrade it"):
-        await cutover.run()
-    assert not write_calls(process)
-
-
 @pytest.mark.parametrize(
     ("kind", "v2", "text"),
     [(Kvorum, {"summary": V2Summary(accounts=1)}, "v2 users"), (Etcd, {"listing": 0}, "hidden v2 keys")],
@@ -124,7 +115,7 @@ async def test_cutover_reports_v2_users_without_needing_leave_behind_flag(kind, 
 
 @simulated
 async def test_v2_key_written_just_before_the_freeze_aborts_the_cutover():
-    world, summary = quiet_world(Kvorum), V2Summary(all_members_stop=True)
+    world, summary = quiet_world(Kvorum), V2Summary()
     before_freeze(world, lambda: setattr(summary, "nodes", 1))
     with pytest.raises(ReplicationError, match="--leave-behind"):
         await make_cutover(world, consent=False, summary=summary)[1].run()

@@ -376,14 +376,14 @@ async def test_foreign_keyspaces_at_the_target_are_left_alone(clusters):
     ("source", "error", "is_deleted"),
     [
         (SourceCluster(1, 7, 100), "", True),
-        (SourceCluster(1, 7, 0), "", True),
+        (SourceCluster(1, 7, 0), "", False),
         (SourceCluster(1, 7, 99), "", False),
         (SourceCluster(1, 8, 100), "", False),
         (SourceCluster(1, 0, 100), "", False),
         (SourceCluster(2, 7, 100), "", False),
         (SourceCluster(1, 7, 100), "HashKV differs", False),
     ],
-    ids=["deleted", "earlier release", "disk rollback", "restored", "unlinked", "other cluster", "diverged"],
+    ids=["deleted", "unknown index", "disk rollback", "restored", "unlinked", "other cluster", "diverged"],
 )
 def test_replica_of_a_missing_keyspace_is_deleted_only_if_its_source_is_intact(source, error, is_deleted):
     progress = Progress(source_cluster_id=1, source_id=5, source_fingerprint=7, source_index=100, error=error)
