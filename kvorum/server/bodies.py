@@ -51,7 +51,7 @@ class Upload:
         self.charge.resize(received_bytes)
         self._received_bytes = received_bytes
         self._pool.output.track(self, 0)
-        has_grant = self in self._pool.waiters.grants
+        has_grant = self in self._pool.waiters.memory_grants
         if not self._pool.waiters.may_receive(self, self._account):
             self._reject(Reason.INPUT_MEMORY)
         elif received_bytes > SMALL_BYTES and not (has_grant or self._is_waiting) and not self._account.fits_request():
@@ -79,7 +79,7 @@ class Upload:
             yield Backlog(self, self._account, self.charge.size_bytes, (), drop)
 
     def _try_resume(self, size_bytes: int) -> bool:
-        if is_granted := self._pool.waiters.try_grant(self, self._account, size_bytes):
+        if is_granted := self._pool.waiters.try_memory_grant(self, self._account, size_bytes):
             self._is_waiting = False
             self._exchange.resume_reading()
         return is_granted

@@ -89,7 +89,7 @@ def _unapplied_entries(source: Source, cursor: Cursor, log: Logger) -> list[Entr
 @contextmanager
 def _store_with_entries_applied(store: Database, entries: list[Entry], member: NewMember) -> Iterator[Database]:
     """The store after its parked requests and these entries: a temporary copy, because the original must not change."""
-    if not entries and not store.has_parked:
+    if not entries and not store.has_parked_requests:
         yield store
         return
     with tempfile.TemporaryDirectory(dir=f"{member.data_dir}/member") as path:

@@ -46,7 +46,7 @@ MAX_BLOCKED: Final = 1000
 class Writes(Protocol):
     """The methods of `WritePipeline` with which a turn executes parked requests and commits the store."""
 
-    def execute_parked(self, keyspace: KeyspaceMachine, deadline: float) -> None: ...
+    def execute_parked_requests(self, keyspace: KeyspaceMachine, deadline: float) -> None: ...
 
     def commit(self, now: float) -> None: ...
 
@@ -164,7 +164,7 @@ class DeferredWork:
                     del self.reads[keyspace]
             if queue is not None and not (has_more and reads is not None and reads.credit_s > 0):
                 was_writing = queue.has_begun
-                writes.execute_parked(keyspace, now + WRITE_TURN_S)
+                writes.execute_parked_requests(keyspace, now + WRITE_TURN_S)
                 before, now = now, self._now()
                 if reads is not None:
                     reads.credit_s = (reads.credit_s if has_more or was_writing else 0.0) + now - before

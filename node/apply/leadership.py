@@ -1,7 +1,8 @@
 """The apply process's view of leadership, derived from raft's notifications and the applied index.
 
 It determines when clients are first served, whether the lessor is primary, and whether linearizable reads need
-ReadIndex. In a single-member cluster raft grants local reads, and revokes the grant before another member can vote.
+ReadIndex. In a single-member cluster raft grants local reads, and revokes the read grant before another member can
+vote.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Leadership:
     def on_leadership(self, term: int, leader: int, catch_up_to: int, single_voter: bool, now: float) -> bool:
         """Handles a leadership notification. Returns whether raft awaits the return of its read grant."""
         assert term >= self.term, "raft went back to an earlier term"
-        grant_revoked = self._single_voter and not single_voter
+        read_grant_revoked = self._single_voter and not single_voter
         same_term_and_leader = term == self.term and leader == self.leader
         self.term = term
         self.leader = leader
@@ -51,12 +52,12 @@ class Leadership:
                 self._lessor.demote()
         if single_voter:
             self.on_quorum_confirmed(term, inf, now)
-        elif grant_revoked and self.is_leader:
+        elif read_grant_revoked and self.is_leader:
             # No other member has a vote yet, and none can become leader within an election timeout.
             self._valid_until = now + self._election_timeout_s
             if self.is_primary:
                 self._lessor.limit_leadership(now, self._valid_until)
-        return grant_revoked
+        return read_grant_revoked
 
     def on_quorum_confirmed(self, term: int, valid_until: float, now: float) -> None:
         """A quorum confirmed this leader; no other can be elected before `valid_until`."""

@@ -26,11 +26,11 @@ from kvorum.node.links.frames import (
     BACKUP_REQUEST,
     CHECKPOINT_REQUEST,
     FLUSH_REQUEST,
-    GRANT_RETURNED,
     HEADER_BYTES,
     LEADER_CONFIRMED,
     LEADERSHIP,
     PROGRESS,
+    READ_GRANT_RETURNED,
     READ_INDEX,
     READ_INDEX_REQUEST,
     SERVING,
@@ -174,9 +174,13 @@ class Apply:
     def _run_backlog(self) -> float:
         """Returns the current time."""
         backlog, writes = self._backlog, self._writes
-        has_parked, was_busy, executed = bool(self._queues), bool(backlog.busy), self._machine.executed_requests
+        has_parked_requests, was_busy, executed = (
+            bool(self._queues),
+            bool(backlog.busy),
+            self._machine.executed_requests,
+        )
         backlog.run(writes)
-        now = self._after_execution() if has_parked else self._now()
+        now = self._after_execution() if has_parked_requests else self._now()
         self._outbox.flush()
         if now >= writes.commit_at:  # before the round ends, because keyspaces are charged for it
             writes.commit(now)
@@ -291,12 +295,12 @@ class Apply:
     def _on_leadership(self, frame: Frame, now: float) -> None:
         term, leader, catch_up_to, single_voter = LEADERSHIP.unpack_from(frame.data, HEADER_BYTES)
         self._store.set_term(term)
-        grant_revoked = self._leadership.on_leadership(term, leader, catch_up_to, single_voter, now)
+        read_grant_revoked = self._leadership.on_leadership(term, leader, catch_up_to, single_voter, now)
         self._tracker.on_leadership(now)
         self._reads.fail(self._read_index.on_leadership(term, leader, now), errors.LEADER_CHANGED)
         self._reads.leases.retry_waiting()
-        if grant_revoked:  # earlier reads arrived under the read grant, so the store is current for them
-            self._links.send_control(Process.RAFT, Kind.GRANT_RETURNED, GRANT_RETURNED.pack(term))
+        if read_grant_revoked:  # earlier reads arrived under the read grant, so the store is current for them
+            self._links.send_control(Process.RAFT, Kind.READ_GRANT_RETURNED, READ_GRANT_RETURNED.pack(term))
 
     def _update_leadership(self, now: float) -> None:
         leadership, machine = self._leadership, self._machine

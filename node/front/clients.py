@@ -122,7 +122,9 @@ class _FrontWatches:
     def prepare(self) -> Iterator[None]:
         for scope in self._scopes:
             for stream in list(scope.deliveries.streams):
-                if not stream.is_closed and (stream.parked or stream.live_registrations < len(stream.registrations)):
+                if not stream.is_closed and (
+                    stream.parked_registrations or stream.live_registrations < len(stream.registrations)
+                ):
                     scope.deliveries.request_marker(self._revisions.__setitem__, scope)
                     break
                 yield
@@ -131,7 +133,7 @@ class _FrontWatches:
         for scope in self._scopes:
             revision = max(self._revisions.get(scope, 0), scope.deliveries.delivered_revision)
             for stream in list(scope.deliveries.streams):
-                for item in (*stream.registrations, *stream.parked):
+                for item in (*stream.registrations, *stream.parked_registrations):
                     is_behind = item.state is not WatchState.LIVE and item.next_revision > 0
                     lag = max(0, revision + 1 - item.next_revision) if is_behind else 0
                     key, range_end, _ = item.spec

@@ -58,7 +58,7 @@ class Kind(IntEnum):
     READ_INDEX = 42  # raft -> apply: its response
     LEADER_CONFIRMED = 43  # raft -> apply: a quorum confirmed that this member leads
     MEMBERS = 44  # apply -> raft, front: MembershipState, after each change
-    GRANT_RETURNED = 45  # apply -> raft: acknowledges that the grant of local reads is revoked
+    READ_GRANT_RETURNED = 45  # apply -> raft: acknowledges that the read grant is revoked
     CHECKPOINT_REQUEST = 46  # raft -> apply: a follower needs a snapshot
     CHECKPOINT = 47  # apply -> raft: the checkpoint's path
     BACKUP_REQUEST = 48  # front -> apply: a client wants a snapshot
@@ -110,7 +110,7 @@ PROGRESS: Final = struct.Struct("<Q")  # raft index
 READ_INDEX_REQUEST: Final = struct.Struct("<Q")  # request number, unique within a generation
 READ_INDEX: Final = struct.Struct("<QQ")  # request number, raft index
 LEADER_CONFIRMED: Final = struct.Struct("<Qd")  # term, leader lease expiry in monotonic seconds
-GRANT_RETURNED: Final = struct.Struct("<Q")  # term
+READ_GRANT_RETURNED: Final = struct.Struct("<Q")  # term
 CHECKPOINT_REQUEST: Final = struct.Struct("<Q")  # request number, unique within a generation
 CHECKPOINT: Final = struct.Struct("<QQQI")
 """Request number, the checkpoint's Raft index and term, and the length of the path that follows, before a

@@ -28,38 +28,38 @@ def may_hold(size_bytes: int, free_bytes: int) -> bool:
 
 
 class Outlet:
-    __slots__ = ("granted", "position")
+    __slots__ = ("credit_end", "position")
 
-    def __init__(self, granted: int = 0) -> None:
+    def __init__(self, credit_end: int = 0) -> None:
         self.position = 0
-        self.granted = granted
+        self.credit_end = credit_end
 
     def has_credit(self) -> bool:
-        return self.position < self.granted
+        return self.position < self.credit_end
 
     def advance(self, size_bytes: int) -> int:
         start = self.position
-        assert start < self.granted, "a frame was sent without credit"
+        assert start < self.credit_end, "a frame was sent without credit"
         self.position = start + size_bytes
         return start
 
-    def grant(self, total_bytes: int) -> None:
+    def on_credit(self, total_bytes: int) -> None:
         """The receiver allows everything before position `total_bytes`. Credit is never taken back."""
-        assert total_bytes >= self.granted, "credit was taken back"
-        self.granted = total_bytes
+        assert total_bytes >= self.credit_end, "credit was taken back"
+        self.credit_end = total_bytes
 
 
 class Inlet:
     """The receiving end of a stream: asserts continuity and decides when to grant credit."""
 
-    __slots__ = ("consumed", "granted", "next_grant_at", "position", "window_bytes")
+    __slots__ = ("consumed", "credit_end", "next_credit_at", "position", "window_bytes")
 
     def __init__(self, window_bytes: int) -> None:
         self.window_bytes = window_bytes
         self.position = 0
         self.consumed = 0
-        self.granted = 0
-        self.next_grant_at = 0
+        self.credit_end = 0
+        self.next_credit_at = 0
 
     def accept(self, start: int, end: int) -> None:
         assert start == self.position, f"a stream between processes jumped from {self.position} to {start}"
@@ -70,13 +70,13 @@ class Inlet:
         self.consumed += size_bytes
         assert self.consumed <= self.position, "more was consumed than arrived"
 
-    def next_grant(self) -> int | None:
-        """The total to grant now, or None while at least half a window is still open (so grants stay few)."""
+    def next_credit(self) -> int | None:
+        """The total credit to send now, or None while at least half a window is still open (so few frames are sent)."""
         total = self.consumed + self.window_bytes
-        if self.consumed < self.next_grant_at:
+        if self.consumed < self.next_credit_at:
             return None
-        self.granted = total
-        self.next_grant_at = self.consumed + self.window_bytes // 2 + 1
+        self.credit_end = total
+        self.next_credit_at = self.consumed + self.window_bytes // 2 + 1
         return total
 
 

@@ -132,16 +132,16 @@ class Links:
         self._out_control[to].send(kind, 0, payload)
 
     def open_inlet(self, sender: int, kind: int) -> None:
-        self._grant(sender, kind, self.inlet(sender, kind))
+        self._send_credit(sender, kind, self.inlet(sender, kind))
 
     def consume(self, sender: int, kind: int, size_bytes: int) -> None:
         inlet = self._inlets[sender, kind]
         inlet.consume(size_bytes)
-        if inlet.consumed >= inlet.next_grant_at:
-            self._grant(sender, kind, inlet)
+        if inlet.consumed >= inlet.next_credit_at:
+            self._send_credit(sender, kind, inlet)
 
-    def _grant(self, sender: int, kind: int, inlet: Inlet) -> None:
-        total = inlet.next_grant()
+    def _send_credit(self, sender: int, kind: int, inlet: Inlet) -> None:
+        total = inlet.next_credit()
         if total is not None:
             self.send_control(sender, Kind.CREDIT, CREDIT.pack(kind, total))
 
@@ -164,7 +164,7 @@ class Links:
             for frame in self._control.read(read_queue=queued):
                 if frame.kind == Kind.CREDIT:
                     kind, total = CREDIT.unpack_from(frame.data, HEADER_BYTES)
-                    self.outlet(frame.sender, kind).grant(total)
+                    self.outlet(frame.sender, kind).on_credit(total)
                 else:
                     frames.append(frame)
             if not self._control.has_more_queued:

@@ -174,8 +174,8 @@ class Driver:
             elif kind == Kind.MEMBERS:
                 self.membership.copy_published(MembershipState.FromString(frame.data[HEADER_BYTES:]))
                 self._update_gate()
-            elif kind == Kind.GRANT_RETURNED:
-                self._leadership.on_grant_returned()
+            elif kind == Kind.READ_GRANT_RETURNED:
+                self._leadership.on_read_grant_returned()
             elif kind == Kind.CHECKPOINT:
                 self._retention.on_checkpoint(frame.data[HEADER_BYTES:])
             elif kind in (Kind.STORE_CONDITION, Kind.OUTVOTED):
@@ -225,7 +225,7 @@ class Driver:
             self._new_proposals += new_proposals
             self._schedule_processing()
             return
-        can_skip_ready = len(new_proposals) + reply_frames == len(frames) and self._leadership.is_granted
+        can_skip_ready = len(new_proposals) + reply_frames == len(frames) and self._leadership.has_granted_reads
         is_committed = True
         if new_proposals := self._capability_gate.admit(new_proposals):
             self._delivery.hand_back_replies()

@@ -28,10 +28,10 @@ NEAR_TTL_S: Final = 600.0
 
 
 class Leadership:
-    """The leadership state last announced to apply and the fronts, and the grant of local reads.
+    """The leadership state last announced to apply and the fronts, and the read grant.
 
-    In a single-member cluster the grant lets apply serve linearizable reads without ReadIndex. It is revoked, and apply
-    acknowledges that, before another member can vote.
+    In a single-member cluster the read grant lets apply serve linearizable reads without ReadIndex. It is revoked, and
+    apply acknowledges that, before another member can vote.
     """
 
     def __init__(
@@ -55,8 +55,8 @@ class Leadership:
         self._catch_up_to: int | None = None
         self._pending_reads: dict[int, tuple[float, int]] = {}  # request number -> (send time, term as leader)
         self._last_read_id = 0
-        self._grant_from = 0  # no grant before this entry is released to apply
-        self.is_granted = False
+        self._read_grant_from = 0  # no read grant before this entry is released to apply
+        self.has_granted_reads = False
         self._leaders_seen = 0
         self._late_heartbeats = 0
         self.leader_since = 0.0
@@ -135,9 +135,12 @@ class Leadership:
         if previous == (node.term, lead, self._catch_up_to, False) and len(node.progress) > 1:
             return False
         is_single_member = (
-            node.is_leader and released_index >= self._grant_from and node.is_single_member() and node.committed_in_term
+            node.is_leader
+            and released_index >= self._read_grant_from
+            and node.is_single_member()
+            and node.committed_in_term
         )
-        if is_single_member and not self.is_granted and self._catch_up_to is not None:
+        if is_single_member and not self.has_granted_reads and self._catch_up_to is not None:
             # A removed voter may have responded to clients for entries that apply has not executed yet.
             self._catch_up_to = max(self._catch_up_to, released_index)
         catch_up_to = NEVER if self._catch_up_to is None else self._catch_up_to
@@ -148,8 +151,8 @@ class Leadership:
         payload = LEADERSHIP.pack(node.term, lead, catch_up_to, is_single_member)
         for process in self._receivers:
             self._links.send_control(process, Kind.LEADERSHIP, payload)
-        if is_single_member and not self.is_granted:
-            self.is_granted = True
+        if is_single_member and not self.has_granted_reads:
+            self.has_granted_reads = True
             self._links.send_control(
                 Process.APPLY, Kind.LEADER_CONFIRMED, LEADER_CONFIRMED.pack(node.term, float("inf"))
             )
@@ -164,16 +167,16 @@ class Leadership:
             self._logger.info(f"raft.node: {node.id:x} elected leader {lead:x} at term {node.term}")
         return True
 
-    def revoke_grant(self) -> None:
-        """Revokes the grant at the next `announce`. Dependent work waits for `on_grant_returned`."""
-        self._grant_from = NEVER
+    def revoke_read_grant(self) -> None:
+        """Revokes the read grant at the next `announce`. Dependent work waits for `on_read_grant_returned`."""
+        self._read_grant_from = NEVER
 
-    def on_grant_returned(self) -> None:
+    def on_read_grant_returned(self) -> None:
         """Apply has acknowledged the latest revocation."""
         if self._announced is not None and not self._announced[3]:  # otherwise it was granted again meanwhile
-            self.is_granted = False
+            self.has_granted_reads = False
 
-    def allow_grant(self, node: RawNode) -> None:
-        """No change is pending, so a new grant is allowed once the last entry is released to apply."""
-        if self._grant_from == NEVER and not self.is_granted:
-            self._grant_from = node.last_index
+    def allow_read_grant(self, node: RawNode) -> None:
+        """No change is pending, so a new read grant is allowed once the last entry is released to apply."""
+        if self._read_grant_from == NEVER and not self.has_granted_reads:
+            self._read_grant_from = node.last_index

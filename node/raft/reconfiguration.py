@@ -265,12 +265,12 @@ class Reconfiguration:
 
     def propose(self, node: RawNode, message: Message) -> bool:
         """Proposes a local or forwarded change. The leader queues it while another is in flight (the core would replace
-        it with an empty entry) and until apply has returned its grant.
+        it with an empty entry) and until apply has returned its read grant.
 
         Returns False if it is dropped.
         """
         if node.is_leader:
-            self._leadership.revoke_grant()
+            self._leadership.revoke_read_grant()
         if node.is_leader and (self._queue or not self._can_change(node)):
             if len(self._queue) < MAX_QUEUE:
                 self._queue.append((self._now() + self._request_timeout_s, message))
@@ -295,10 +295,12 @@ class Reconfiguration:
                 except ProposalDropped as error:
                     self._logger.debug("dropped a membership change", error=repr(error))
         if not queue:
-            self._leadership.allow_grant(node)
+            self._leadership.allow_read_grant(node)
 
     def _can_change(self, node: RawNode) -> bool:
-        return not self._leadership.is_granted and node.can_change_membership and node.lead_transferee == NO_MEMBER
+        return (
+            not self._leadership.has_granted_reads and node.can_change_membership and node.lead_transferee == NO_MEMBER
+        )
 
     def _move_leader(self, node: RawNode, request: ChangeRequest) -> None:
         target = MoveLeaderRequest.FromString(request.body).targetID

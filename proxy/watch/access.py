@@ -90,7 +90,7 @@ class AccessReview:
             self._suspect_others(watch, group.authorized_cohorts(), suspicion)
 
     def on_created(self, watch: UpstreamWatch, extension: WatchExtension) -> None:
-        """A group's upstream watch was created with a grant. Losses before that may not have been reported."""
+        """A group's upstream watch was created with a watch grant. Losses before that may not have been reported."""
         group = watch.group
         cohorts = group.authorized_cohorts()
         for cohort in cohorts:
@@ -206,7 +206,7 @@ class AccessReview:
         for check, result in zip(batch, results, strict=True):
             _apply(check, result)
         for stream in dict.fromkeys(check.stream for check in batch if check.id_fields):
-            if stream.parked and not stream.is_closed:
+            if stream.parked_cohorts and not stream.is_closed:
                 stream.resume()
         self._open_calls -= 1
         self._send_queued()

@@ -43,7 +43,7 @@ class CohortMember(Protocol):
     """None while it is not known."""
     watches: dict[bytes, Cohort | None]
     """Cohorts by ID field. None if the create is pending or a compaction canceled the watch."""
-    parked: dict[tuple[Spec, int], Cohort]
+    parked_cohorts: dict[tuple[Spec, int], Cohort]
     """Its parked cohorts by spec and next revision. Only their groups change this."""
 
     @property

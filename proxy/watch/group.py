@@ -58,7 +58,7 @@ class Group:
         "_authorized",
         "_holds",
         "_is_retained",
-        "_last_grant",
+        "_last_watch_grant",
         "_oldest_catch_up",
         "_pool",
         "_starts",
@@ -93,7 +93,7 @@ class Group:
         """Changes with each report. A check that was sent in an earlier round may have preceded a loss."""
         self.suspects: dict[CohortMember, AccessCheck] = {}
         """The subscribers that get no event until this check has a verdict."""
-        self._last_grant = b""
+        self._last_watch_grant = b""
         """That of an upstream watch whose user has lost the permission. The other subscribers continue with it."""
         self.spec = spec
         self.upstream: UpstreamWatch | None = None
@@ -178,7 +178,7 @@ class Group:
             cohort.is_resumed = is_resumed
             key = self.hub.session_key(stream.credentials, self.spec, Purpose.CATCH_UP, stream)
             cohort.upstream = self.hub.open_upstream(
-                UpstreamWatch(self, cohort, key, self.grant_for(stream), exact=True)
+                UpstreamWatch(self, cohort, key, self.watch_grant_for(stream), exact=True)
             )
             cohort.history = EventBuffer(self._pool, next_revision - 1)
             if self._oldest_catch_up is None or cohort.history.floor < self._oldest_catch_up.floor:
@@ -210,12 +210,16 @@ class Group:
         """Opens the shared watch with this subscriber's credentials, unless it is open."""
         if self.upstream is None:
             key = self.hub.session_key(stream.credentials, self.spec, Purpose.SHARED)
-            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, key, self.grant_for(stream), exact=False))
-            self._last_grant = b""
+            self.upstream = self.hub.open_upstream(
+                UpstreamWatch(self, None, key, self.watch_grant_for(stream), exact=False)
+            )
+            self._last_watch_grant = b""
 
-    def grant_for(self, stream: CohortMember) -> bytes:
-        """The grant with which an upstream watch continues for a subscriber, even if its token has expired."""
-        return with_identity(self._last_grant if self.upstream is None else self.upstream.grant, stream.identity)
+    def watch_grant_for(self, stream: CohortMember) -> bytes:
+        """The watch grant with which an upstream watch continues for a subscriber, even if its token has expired."""
+        return with_identity(
+            self._last_watch_grant if self.upstream is None else self.upstream.watch_grant, stream.identity
+        )
 
     def _assign_cohort(self, stream: CohortMember, ids: Ids, next_revision: int) -> None:
         if next_revision <= self.position + 1:
@@ -281,8 +285,8 @@ class Group:
     def _on_left(self, cohort: Cohort, stream: CohortMember) -> None:
         if cohort.phase is not CohortPhase.PARKED:
             self._drop_if_empty(cohort)
-        elif not cohort.size and stream.parked.get(key := (self.spec, cohort.next_revision)) is cohort:
-            del stream.parked[key]
+        elif not cohort.size and stream.parked_cohorts.get(key := (self.spec, cohort.next_revision)) is cohort:
+            del stream.parked_cohorts[key]
             self._authorized.pop(cohort, None)
             self._release_buffer()
 
@@ -339,9 +343,9 @@ class Group:
     def _park(self, stream: CohortMember, ids: Ids, next_revision: int) -> Cohort:
         """Suspends watches that are in no other cohort."""
         stream.on_parked()
-        cohort = stream.parked.get(key := (self.spec, next_revision))
+        cohort = stream.parked_cohorts.get(key := (self.spec, next_revision))
         if cohort is None:
-            cohort = stream.parked[key] = Cohort(self, CohortPhase.PARKED, next_revision)
+            cohort = stream.parked_cohorts[key] = Cohort(self, CohortPhase.PARKED, next_revision)
             self._authorized[cohort] = None
             self._holds += 1
         cohort.add(stream, ids)
@@ -353,7 +357,7 @@ class Group:
         cohort.remove_stream(stream)
 
     def resume(self, cohort: Cohort, stream: CohortMember, max_bytes: float) -> None:
-        del stream.parked[self.spec, cohort.next_revision], self._authorized[cohort]
+        del stream.parked_cohorts[self.spec, cohort.next_revision], self._authorized[cohort]
         self._join(stream, cohort.members[stream], cohort.next_revision, max_bytes)
         self._release_buffer()
 
@@ -554,7 +558,7 @@ class Group:
     def on_interrupted(self, upstream: UpstreamWatch) -> None:
         """The stream of an upstream watch has ended. The watch is re-created if its credentials still need it."""
         self.acquire()
-        upstream.grant = b""  # its re-creation must authorize its subscribers again
+        upstream.watch_grant = b""  # its re-creation must authorize its subscribers again
         cohorts = self._park_others(upstream)
         self.begin_auth_round()
         if upstream.cohort is None:
@@ -588,7 +592,7 @@ class Group:
             return
         self.acquire()
         if upstream.cohort is None:
-            self._last_grant = upstream.grant
+            self._last_watch_grant = upstream.watch_grant
             self._close_live()
             self.hub.access.on_revoked(upstream)
         else:
@@ -635,20 +639,22 @@ class Group:
         # After any other cancellation a retry would fail again, so that is left to the next watch that joins.
         if compacted and self._users and self.upstream is None:
             self._promote()
-            self.upstream = self.hub.open_upstream(UpstreamWatch(self, None, upstream.key, upstream.grant, exact=True))
+            self.upstream = self.hub.open_upstream(
+                UpstreamWatch(self, None, upstream.key, upstream.watch_grant, exact=True)
+            )
 
     def on_moved(self, upstream: UpstreamWatch, revision: int) -> None:
         """The upstream watch has become busy, or quiet again, and left its stream with the member at `revision`."""
         self.hub.close_upstream(upstream)
         purpose, owner = (Purpose.BUSY, self) if upstream.key.purpose is Purpose.SHARED else (Purpose.SHARED, None)
         key = self.hub.session_key(upstream.key.credentials, self.spec, purpose, owner)
-        moved = UpstreamWatch(self, None, key, upstream.grant, exact=revision > self.position)
+        moved = UpstreamWatch(self, None, key, upstream.watch_grant, exact=revision > self.position)
         self.upstream = self.hub.open_upstream(moved)
 
     def on_behind_canceled(self, upstream: UpstreamWatch, cohort: Cohort, reply: WatchResponse) -> None:
         self._close_upstream(cohort)
         if 0 < reply.compact_revision <= cohort.next_revision:
-            following = UpstreamWatch(self, cohort, upstream.key, upstream.grant, exact=True)
+            following = UpstreamWatch(self, cohort, upstream.key, upstream.watch_grant, exact=True)
             cohort.upstream = self.hub.open_upstream(following)
         else:
             self._cancel_cohort(cohort, reply)

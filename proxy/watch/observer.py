@@ -36,7 +36,7 @@ class RangeObserver:
     ) -> None:
         self.credentials = credentials
         self.watches: dict[bytes, Cohort | None] = {}
-        self.parked: dict[tuple[Spec, int], Cohort] = {}
+        self.parked_cohorts: dict[tuple[Spec, int], Cohort] = {}
         self._hub = hub
         self._revision = revision
         self._on_change: Callable[[], None] | None = on_change

@@ -126,7 +126,7 @@ class Relay(PieceReceiver):
         self._upstream = self._hub.upstream.open(WATCH, self, self._stream.metadata)
         group, extension = self._cohort.group, WatchExtension()
         if self._cohort.authorization is Authorization.VALID:
-            extension.grant = group.grant_for(self._stream)
+            extension.grant = group.watch_grant_for(self._stream)
         self._upstream.send_framed(codec.frame(create_message(self._spec, 1, self._next, extension, is_resumed=True)))
 
     def _cancel_upstream(self) -> None:

@@ -38,8 +38,10 @@ class ProxyRetirement(Retirement):
         probes: list[Probe] = []
         for credentials, group in list(groups.items())[-MAX_PROBED_CALLERS:]:
             probes.append(partial(_probe_by_read, hub.upstream, credentials, group.spec))
-            if group.upstream is not None and group.upstream.grant:
-                probes.append(partial(_probe_by_watch, hub.upstream, credentials, group.spec, group.upstream.grant))
+            if group.upstream is not None and group.upstream.watch_grant:
+                probes.append(
+                    partial(_probe_by_watch, hub.upstream, credentials, group.spec, group.upstream.watch_grant)
+                )
         super().__init__([*streams], status, probes, hub.call_later)
         self.credentials = streams[-1].credentials
         self._sessions = {session: None for stream in streams for session in stream.serving_sessions()}
@@ -77,8 +79,8 @@ def _probe_by_read(upstream: Transport, credentials: Fields, spec: Spec, revisio
 def _probe_by_watch(
     upstream: Transport, credentials: Fields, spec: Spec, grant: bytes, revision: int, done: OnProbed
 ) -> None:
-    """The token of an old stream has usually expired. A member that issues grants reports a compaction directly after
-    `created`, so before it confirms a cancellation."""
+    """The token of an old stream has usually expired. A member that issues watch grants reports a compaction directly
+    after `created`, so before it confirms a cancellation."""
     bounds: tuple[int, int] | None = None
 
     def on_message(message: bytes) -> None:

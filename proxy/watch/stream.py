@@ -82,7 +82,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         """The highest revision of a `created` or progress response that it has sent."""
         self.namespace = namespace
         self.pending_creates: dict[bytes, QueuedRequest] = {}
-        self.parked: dict[tuple[Spec, int], Cohort] = {}
+        self.parked_cohorts: dict[tuple[Spec, int], Cohort] = {}
         self._last_start = 0
         """The highest start revision of any watch."""
         self._delayed: list[tuple[WatchRequest, int]] = []
@@ -110,9 +110,9 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def on_writable(self) -> None:
         if self._was_full is not None:
             self._was_full = True
-        if self.parked and len(self.watches) > 1:
+        if self.parked_cohorts and len(self.watches) > 1:
             self._order = self._order or ResumeOrder()
-            self._order.on_writable(self.parked.values(), self._hub.now())
+            self._order.on_writable(self.parked_cohorts.values(), self._hub.now())
         else:
             self._order = self._catch_up = None
         self._resume_in_order()
@@ -123,8 +123,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         if order is None or order.pace.is_fast:
             self.resume()
         else:
-            self._resume_each([cohort for cohort in self.parked.values() if not self._has_events(cohort)])
-            while self._may_serve() and (ready := list(filter(self._has_events, self.parked.values()))):
+            self._resume_each([cohort for cohort in self.parked_cohorts.values() if not self._has_events(cohort)])
+            while self._may_serve() and (ready := list(filter(self._has_events, self.parked_cohorts.values()))):
                 for cohort in order.next_round(ready):
                     if self._may_serve() and self._is_parked(cohort):
                         self._serve_share(order, cohort)
@@ -136,7 +136,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         return is_authorized and not cohort.is_oversized and cohort.next_revision <= cohort.group.position
 
     def _is_parked(self, cohort: Cohort) -> bool:
-        return self.parked.get((cohort.spec, cohort.next_revision)) is cohort
+        return self.parked_cohorts.get((cohort.spec, cohort.next_revision)) is cohort
 
     def _may_serve(self) -> bool:
         last = self._catch_up
@@ -170,7 +170,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         self._note_if_full()
         must_yield = self._order.on_served(cohort.spec, batch.size_bytes, batch.last + 1)
         if self in cohort.members:
-            if must_yield and self.parked:
+            if must_yield and self.parked_cohorts:
                 cohort.group.park(cohort, self, batch.last + 1)
             else:
                 cohort.set_contended(self, is_reserved=False)
@@ -179,12 +179,12 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def _resume_if_idle(self) -> None:
         was_full, self._was_full = self._was_full, None
-        if self.parked and self.wire.writable:
+        if self.parked_cohorts and self.wire.writable:
             (self._resume_in_order if was_full else self.resume)()
 
     def resume(self) -> None:
         """Resumes each parked watch from its revision."""
-        self._resume_each(sorted(self.parked.values(), key=attrgetter("next_revision")))
+        self._resume_each(sorted(self.parked_cohorts.values(), key=attrgetter("next_revision")))
 
     def _resume_each(self, cohorts: Iterable[Cohort]) -> None:
         for cohort in cohorts:
@@ -411,7 +411,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self.await_progress()
         else:
             self._stop_waiting()
-            self._progress_pending = bool(self.parked)
+            self._progress_pending = bool(self.parked_cohorts)
 
     def _complete_revision(self) -> int:
         """The revision that all watches have reached; 0 unless they are live and none starts just after it (WP4). A

@@ -78,10 +78,10 @@ class UpstreamWatch:
         "cohort",
         "created_after",
         "exact",
-        "grant",
         "group",
         "key",
         "state",
+        "watch_grant",
         "watch_id",
     )
 
@@ -89,7 +89,7 @@ class UpstreamWatch:
         self.key = key
         self.group = group
         self.cohort = cohort
-        self.grant = grant
+        self.watch_grant = grant
         """The member's proof that it has authorized the range. A watch that continues the group's presents it."""
         self.access_version = 0
         """Once it is created: the last one for which its subscribers were reviewed."""
@@ -117,7 +117,7 @@ class UpstreamWatch:
         needed = self.group.position + 1 if self.cohort is None else self.cohort.next_revision
         start = needed if self.exact else max(needed - 1, 1)
         is_shared = self.key.purpose is Purpose.SHARED
-        extension = WatchExtension(grant=self.grant, skips_start=start < needed, may_evict=is_shared)
+        extension = WatchExtension(grant=self.watch_grant, skips_start=start < needed, may_evict=is_shared)
         if self.key.purpose is Purpose.BUSY:
             extension.evicted_at = start
         is_resumed = self.cohort is None or self.cohort.is_resumed
@@ -125,7 +125,7 @@ class UpstreamWatch:
 
     def on_created(self, extension: WatchExtension) -> None:
         hub = self.group.hub
-        self.grant = with_identity(extension.grant, extension.identity)
+        self.watch_grant = with_identity(extension.grant, extension.identity)
         self.access_version = extension.access_version
         self.busy_until = hub.now() + MIN_BUSY_S if extension.may_evict else None
         if extension.grant or extension.may_evict:

@@ -283,7 +283,10 @@ class Cluster:
                 return False
             if any(worker.suspended_until > self.scheduler.now_s for worker in generation.workers.values()):
                 return False
-            if generation.store.cursor.index != self.max_delivered_index or generation.store.database.has_parked:
+            if (
+                generation.store.cursor.index != self.max_delivered_index
+                or generation.store.database.has_parked_requests
+            ):
                 return False
         return members.keys() <= self.members.keys()
 

@@ -51,7 +51,7 @@ class _LongWrite:
         self.steps = 0
         machine, scheduler = generation.machine, generation.scheduler
         keyspaces = [machine.keyspaces.named.get(keyspace_id, machine.default) for keyspace_id in keyspace_ids]
-        step_parked, is_spent = machine.step_parked, machine.shares.is_spent
+        step_parked_requests, is_spent = machine.step_parked_requests, machine.shares.is_spent
         self.until_s = scheduler.now_s + LONG_WRITE_S
 
         def is_stuck(keyspace: Any) -> bool:
@@ -63,9 +63,9 @@ class _LongWrite:
                 scheduler.elapsed_s += STEP_S
                 machine.shares.charge(keyspace, STEP_S)
             else:
-                step_parked(keyspace)
+                step_parked_requests(keyspace)
 
-        machine.step_parked = step
+        machine.step_parked_requests = step
         machine.shares.is_spent = lambda keyspace: is_stuck(keyspace) or is_spent(keyspace)
 
 

@@ -24,13 +24,13 @@ def with_random_slices(
     run_once: Callable[[], float], machine: StateMachine, scheduler: Scheduler
 ) -> Callable[[], float]:
     random = Random(scheduler.random.random())
-    step_parked, max_step_s = machine.step_parked, random.choice((0.001, 0.01, 0.03))
+    step_parked_requests, max_step_s = machine.step_parked_requests, random.choice((0.001, 0.01, 0.03))
 
     originals = [(module, name, getattr(module, name)) for module, name, _ in _CHOICES]
 
     def slow_step(keyspace: Any) -> None:
         scheduler.elapsed_s += random.uniform(0.0, max_step_s)
-        step_parked(keyspace)
+        step_parked_requests(keyspace)
 
     def run_sliced() -> float:
         try:
@@ -41,5 +41,5 @@ def with_random_slices(
             for module, name, value in originals:
                 setattr(module, name, value)
 
-    machine.step_parked = slow_step
+    machine.step_parked_requests = slow_step
     return run_sliced

@@ -29,7 +29,7 @@ NOTICE_WATCH_ID: Final = -2
 """The watch ID of the response in which a member reports losses to a proxy."""
 
 SIGNATURE_BYTES: Final = 32
-"""A grant is the signature of its range. A proxy that presents it appends the identity of a token's user."""
+"""A watch grant is the signature of its range. A proxy that presents it appends the identity of a token's user."""
 
 Range = tuple[bytes, bytes]
 
@@ -132,5 +132,5 @@ def decode_losses(data: bytes) -> tuple[int, list[Loss]]:
 
 
 def with_identity(grant: bytes, identity: bytes) -> bytes:
-    """The grant for the same range and another user. Empty if there is no grant."""
+    """The watch grant for the same range and another user. Empty if there is no watch grant."""
     return grant and grant[:SIGNATURE_BYTES] + identity

@@ -55,7 +55,7 @@ class Session:
         self.operators: tuple[str, ...] = ()
         """The root users of the default keyspace who have opened streams in named keyspaces."""
         self.watch_secret = b""
-        """A member signs the grants of a proxy's watches with it."""
+        """A member signs a proxy's watch grants with it."""
 
 
 class Peer:

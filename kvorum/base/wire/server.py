@@ -86,7 +86,7 @@ class Server:
         self.expiring_clients = ExpiringClients()
         self.clients_by_issuer = ClientsByIssuer()
         self._ticking: set[ServedProtocol] = set()
-        self._parked: dict[int, set[GrpcProtocol]] = {}
+        self._quiet: dict[int, set[GrpcProtocol]] = {}
         """Quiet connections by the second of their next tick. The others are ticked each second."""
         self._tick_timer: asyncio.TimerHandle | None = None
         self._deadline_timer: asyncio.TimerHandle | None = None
@@ -264,7 +264,7 @@ class Server:
 
     def remove(self, protocol: ServedProtocol) -> None:
         if isinstance(protocol, GrpcProtocol):
-            self.unpark(protocol)
+            self.resume_ticks(protocol)
         if not isinstance(protocol, AcceptedProtocol):
             self._clients.pop(protocol.peer.session, None)
             self._disconnected.add(protocol.peer)
@@ -276,17 +276,17 @@ class Server:
         if not self._protocols and self._all_closed is not None and not self._all_closed.done():
             self._all_closed.set_result(None)
 
-    def park(self, protocol: GrpcProtocol, until: float) -> None:
+    def suspend_ticks(self, protocol: GrpcProtocol, until: float) -> None:
         """Suspends the ticks of a quiet connection until this time."""
-        protocol.parked_until = ceil(until)
+        protocol.quiet_until_s = ceil(until)
         self._ticking.remove(protocol)
-        self._parked.setdefault(protocol.parked_until, set()).add(protocol)
+        self._quiet.setdefault(protocol.quiet_until_s, set()).add(protocol)
 
-    def unpark(self, protocol: GrpcProtocol) -> None:
+    def resume_ticks(self, protocol: GrpcProtocol) -> None:
         """Ticks the connection each second again."""
-        if protocol.parked_until:
-            self._parked[protocol.parked_until].remove(protocol)
-            protocol.parked_until = 0
+        if protocol.quiet_until_s:
+            self._quiet[protocol.quiet_until_s].remove(protocol)
+            protocol.quiet_until_s = 0
             self._ticking.add(protocol)
 
     def wake(self, protocol: GrpcProtocol, connection: ServerConnection) -> None:
@@ -314,10 +314,10 @@ class Server:
     def _tick(self) -> None:
         self._tick_timer = None
         now = time.monotonic()
-        for second in [second for second in self._parked if second <= now]:
-            for parked in list(self._parked[second]):
-                self.unpark(parked)
-            del self._parked[second]
+        for second in [second for second in self._quiet if second <= now]:
+            for quiet in list(self._quiet[second]):
+                self.resume_ticks(quiet)
+            del self._quiet[second]
         for protocol in list(self._ticking):
             protocol.tick(now)
         if self._protocols:

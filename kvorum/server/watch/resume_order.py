@@ -27,7 +27,7 @@ YIELD_BYTES: Final = 256 << 10
 """After a smaller response, a watch is probably about to become live."""
 
 
-class Parked(Protocol):
+class ParkedWatch(Protocol):
     """Identical watches of one stream at the same revision."""
 
     next_revision: int
@@ -36,7 +36,7 @@ class Parked(Protocol):
     def spec(self) -> Hashable: ...
 
 
-P = TypeVar("P", bound=Parked)
+P = TypeVar("P", bound=ParkedWatch)
 
 
 class ReaderPace:
@@ -75,7 +75,7 @@ class ResumeOrder:
         self._recent_bytes: dict[Hashable, float] = {}
         self._waiting_from = self._rounds = 0
 
-    def on_writable(self, parked: Collection[Parked], now: float) -> None:
+    def on_writable(self, parked: Collection[ParkedWatch], now: float) -> None:
         self.pace.on_writable(now, min((item.next_revision for item in parked), default=0))
         self._rounds = 0
         self._recent_bytes = {key: size * DECAY for key, size in self._recent_bytes.items() if size > MIN_RECENT_BYTES}

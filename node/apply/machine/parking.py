@@ -127,7 +127,9 @@ class Parking(Generic[K]):
 
     def stored_requests(self) -> Iterator[LoggedRequest]:
         """At startup. Pass each to `add`."""
-        for row, value in self._database.scan_committed(PARKED, PARKED_END) if self._database.has_parked else ():
+        for row, value in (
+            self._database.scan_committed(PARKED, PARKED_END) if self._database.has_parked_requests else ()
+        ):
             if len(row) == len(PARKED) + 8:
                 request = _parse_row(value)
                 request.number = int.from_bytes(row[len(PARKED) :])
@@ -194,7 +196,7 @@ class Parking(Generic[K]):
             if (txn := keyspace.store.partial) is not None:
                 first = queue.requests[0]
                 first.progress = pending[_row_of(first) + _PROGRESS] = txn.progress
-        self._database.set_has_parked(bool(self.queues))
+        self._database.set_has_parked_requests(bool(self.queues))
 
     def close(self) -> None:
         """Releases the views of the database that unfinished requests hold."""

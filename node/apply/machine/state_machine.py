@@ -77,7 +77,7 @@ class BrokenInvariant(Exception):
 
 
 class StateMachine:
-    """Executes the log on `keyspaces` and `cluster`. Only `step` and `step_parked` modify these.
+    """Executes the log on `keyspaces` and `cluster`. Only `step` and `step_parked_requests` modify these.
 
     `load_frame` takes a frame of entries and `step` applies a slice of it. `cursor` can be committed between any two
     steps, even within an entry.
@@ -219,7 +219,7 @@ class StateMachine:
             offset += length
             request = LoggedRequest(index, position, op, flags, caller, body, origin, base_sequence + position)
             while self.parking.queues and (blocking := self._blocking_keyspace(request)) is not None:
-                self.step_parked(blocking)
+                self.step_parked_requests(blocking)
                 yield
             self._submit(request, is_change)
             self._slice_cost += length + REQUEST_BYTES + (self.cluster.v2_cost_bytes if op in WRITES_V2 else 0)
@@ -335,7 +335,7 @@ class StateMachine:
         if request.origin >= Process.FRONT:
             self.context.replies.setdefault(request.origin, []).append(REPLY.pack(request.sequence, 0, MORE))
 
-    def step_parked(self, keyspace: KeyspaceMachine) -> None:
+    def step_parked_requests(self, keyspace: KeyspaceMachine) -> None:
         """Runs one step of the keyspace's first parked request. Raises BrokenInvariant."""
         started = self._now()
         request = self.parking.load_first(keyspace)
@@ -352,9 +352,9 @@ class StateMachine:
         self.default.add_rows(self.default.lessor.drain_rows())
         self.shares.charge(keyspace, self._now() - started)
 
-    def finish_parked(self, deadline: float = inf) -> None:
+    def finish_parked_requests(self, deadline: float = inf) -> None:
         while self.parking.queues and self._now() < deadline:
-            self.step_parked(next(iter(self.parking.queues)))
+            self.step_parked_requests(next(iter(self.parking.queues)))
 
     def _advance(self, keyspace: KeyspaceMachine, request: LoggedRequest) -> bool:
         """Returns whether the request is complete."""

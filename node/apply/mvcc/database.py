@@ -137,7 +137,7 @@ class Database:
 
     format: int
     """Disregards parked requests."""
-    has_parked = False
+    has_parked_requests = False
 
     defers_compactions = False
     """Whether RocksDB should collect more flushed files than usual before it compacts them, from the next `flush`."""
@@ -188,7 +188,7 @@ class Database:
         if row is None:
             return Position(Cursor(), 1, 0)
         if self.format >= PARKED_FORMAT and (base_format := self.get(BASE_FORMAT)):
-            self.format, self.has_parked = base_format[0], True
+            self.format, self.has_parked_requests = base_format[0], True
         index, requests_done, term, revision, row_bytes = _CURSOR.unpack_from(row)
         return Position(Cursor(index, requests_done, term), revision, row_bytes)
 
@@ -352,16 +352,16 @@ class Database:
         cursor = position.cursor
         row = _CURSOR.pack(cursor.index, cursor.requests_done, cursor.term, position.revision, position.row_bytes)
         stored_format = self.format
-        if self.has_parked:
+        if self.has_parked_requests:
             self.pending[BASE_FORMAT] = bytes((stored_format,))
             stored_format = max(stored_format, PARKED_FORMAT)
         self.pending[CURSOR] = row + bytes((stored_format,)) if stored_format > 1 else row
 
-    def set_has_parked(self, has_parked: bool) -> None:
+    def set_has_parked_requests(self, has_parked_requests: bool) -> None:
         """With the pending batch. Earlier releases cannot open the store meanwhile."""
-        if self.has_parked and not has_parked:
+        if self.has_parked_requests and not has_parked_requests:
             self.pending[BASE_FORMAT] = None
-        self.has_parked = has_parked
+        self.has_parked_requests = has_parked_requests
 
     def write_unbatched(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """Writes rows immediately, bypassing the pending batch. Used for compaction slices."""

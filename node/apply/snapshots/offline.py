@@ -23,7 +23,7 @@ def execute_entries(machine: StateMachine, entries: bytes) -> None:
     try:
         while not machine.step():
             pass
-        machine.finish_parked()
+        machine.finish_parked_requests()
     except BrokenInvariant as error:
         raise CorruptFile(f"cannot replay the WAL: {error}") from error
     machine.commit()

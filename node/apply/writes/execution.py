@@ -56,14 +56,14 @@ class EntryExecutor:
             if is_last:
                 return result
 
-    def run_parked(self, keyspace: KeyspaceMachine, deadline: float) -> None:
+    def run_parked_requests(self, keyspace: KeyspaceMachine, deadline: float) -> None:
         """Continues the keyspace's queue for one step or more: until that time, or the end of a long request, so that
         reads get in before the next."""
         machine = self._machine
         started, requests, queue = self._now(), machine.executed_requests, machine.parking.queues[keyspace]
         while True:
             had_begun = queue.has_begun
-            machine.step_parked(keyspace)
+            machine.step_parked_requests(keyspace)
             if (now := self._now()) >= deadline or keyspace.queue is None or (had_begun and not queue.has_begun):
                 break
         self._timer.observe_slice(now - started, machine.executed_requests - requests, machine.failures_by_op)

@@ -126,11 +126,11 @@ class WritePipeline:
         if self.state is not DISK_FULL:
             self._execute_slices(now, self._send_replies)
 
-    def execute_parked(self, keyspace: KeyspaceMachine, deadline: float) -> None:
+    def execute_parked_requests(self, keyspace: KeyspaceMachine, deadline: float) -> None:
         """Continues the keyspace's queue, and responds. Also while the disk is full, because reads wait for it."""
         assert self.state is not AWAITING_WAL_SYNC
         with self._background_heartbeats:
-            self._executor.run_parked(keyspace, deadline)
+            self._executor.run_parked_requests(keyspace, deadline)
         self._send_replies()
         if self.state is not DISK_FULL:
             self._schedule_commit(self._now())
@@ -198,7 +198,7 @@ class WritePipeline:
         machine = self._machine
         if self.state is not AWAITING_WAL_SYNC or self._speculation.is_synced:
             if machine.parking.queues and self.state is not DISK_FULL:
-                machine.finish_parked(self._now() + FINISH_PARKED_S)
+                machine.finish_parked_requests(self._now() + FINISH_PARKED_S)
                 self.state = COMMIT_DEFERRED
             if self.state is not IDLE:
                 self._commit_to_store()

@@ -206,7 +206,7 @@ class PendingCalls:
         if self.windows.has_tenants or self.proposals.parked:
             finished = [sequence for sequence in sequences if sequence not in self.table]
             if self.proposals.parked:
-                self.proposals.release_parked(finished, now)
+                self.proposals.release_parked_requests(finished, now)
             self.windows.release(finished)
         self.proposals.resume_waiting()
 

@@ -257,7 +257,7 @@ class Proposals:
         else:
             self._observe_latency(now - batch.opened_at, len(batch.sequences) - len(parked), batch.non_put_ops)
 
-    def release_parked(self, finished: Iterable[int], now: float) -> None:
+    def release_parked_requests(self, finished: Iterable[int], now: float) -> None:
         for sequence in self.parked.keys() & finished:
             pending = self.parked.pop(sequence)
             self._observe_latency(now - pending.arrived_at, 1, [pending.op])

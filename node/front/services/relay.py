@@ -13,7 +13,7 @@ from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import Caller, Member, UnaryHandler, is_proxy, resolve_user, with_admission
 from kvorum.node.front.services.kv import parsing
-from kvorum.node.front.watch.grants import Grants
+from kvorum.node.front.watch.watch_grants import WatchGrants
 from kvorum.node.links.requests import INTERNAL_USER, AuthMethod, Op
 from kvorum.node.links.watch_checks import Check, encode_checks, name_of, without_token
 from kvorum.pb.relay_pb2 import CheckWatchesRequest, CheckWatchesResponse, WatchCheck, WatchVerdict
@@ -45,7 +45,7 @@ class _CheckWatches:
         self._call = call
         self._caller = caller
         self._checks = list(request.checks)
-        self._grants = Grants(call.peer.session, member.calls)
+        self._watch_grants = WatchGrants(call.peer.session, member.calls)
         self._credentials = dict.fromkeys(map(_credentials_of, self._checks))
         self._users: dict[_Credentials, bytes] = {}
         self._valid_identities: set[bytes] = set()
@@ -55,7 +55,7 @@ class _CheckWatches:
             self._call.reply(b"")
         for identity, token in self._credentials:
             on_user = partial(self._on_user, (identity, token))
-            if (user := self._grants.user_of(identity)) is not None:
+            if (user := self._watch_grants.user_of(identity)) is not None:
                 self._valid_identities.add(identity)
                 on_user(user)
             else:
@@ -84,7 +84,7 @@ class _CheckWatches:
         for requested, check, verdict in zip(self._checks, checks, verdicts, strict=True):
             result = response.results.add(verdict=verdict)
             if verdict == WatchVerdict.ALLOWED and requested.identity not in self._valid_identities:
-                result.identity = self._grants.identity_of(without_token(check.user))
+                result.identity = self._watch_grants.identity_of(without_token(check.user))
                 result.user = name_of(check.user) or b""
         self._call.reply(response.SerializeToString())
 

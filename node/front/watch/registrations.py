@@ -52,7 +52,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
         self.paused = False
         self.registrations: dict[Registration, None] = {}
         """Registrations that are not parked: pending, behind or live."""
-        self.parked: dict[Registration, None] = {}
+        self.parked_registrations: dict[Registration, None] = {}
         self._pending_replies: dict[Registration, None] = {}
         """Parked registrations with a pending reply, oldest first."""
         self.live_registrations = 0
@@ -109,7 +109,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
     def on_confirmed(self) -> None:
         """All remaining watches are permitted, so those that were withheld resume."""
         self._waits_for_permission = False
-        if self.is_closed or not (self.parked or self.paused):
+        if self.is_closed or not (self.parked_registrations or self.paused):
             return
         if not self.wire.writable:
             self.pause()
@@ -151,7 +151,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
                 del self._oversized[registration]
             elif watch.registration is registration and len(registration.watches) > 1 and result:
                 registration.discard(watch)
-                self.parked[registration.served(WatchIds({watch.id_field: watch}), revision)] = None
+                self.parked_registrations[registration.served(WatchIds({watch.id_field: watch}), revision)] = None
             elif watch.registration is registration:
                 del self._oversized[registration]
                 registration.next_revision = revision + 1
@@ -162,16 +162,18 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
     def _is_synced(self, revision: int) -> bool:
         return (
             self.live_registrations == len(self.registrations)
-            and not self.parked
+            and not self.parked_registrations
             and not self._compacted_watches
             and revision >= self._progress_from
         )
 
     def first_missing(self, after: int, last: int) -> int:
         """The lowest position of an unsynced registration in (after, last + 1], or 0."""
-        if not self.parked and self.live_registrations == len(self.registrations):
+        if not self.parked_registrations and self.live_registrations == len(self.registrations):
             return 0
-        unsynced = (item for item in (*self.registrations, *self.parked) if item.state is not WatchState.LIVE)
+        unsynced = (
+            item for item in (*self.registrations, *self.parked_registrations) if item.state is not WatchState.LIVE
+        )
         return min((item.next_revision for item in unsynced if after < item.next_revision <= last + 1), default=0)
 
     def check_reading(self, first_missing: int) -> bool:
@@ -201,7 +203,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
     def _drop_registration(self, registration: Registration) -> None:
         if registration.state is WatchState.PARKED:
             self._release_pending_reply(registration)
-            del self.parked[registration]
+            del self.parked_registrations[registration]
             if self._oversized:
                 self._oversized.pop(registration, None)
         else:
@@ -233,11 +235,15 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
         must_yield = order is not None and order.on_served(registration.spec, reply.size_bytes, revision + 1)
         if order is not None and order.has_overtaken(registration.next_revision):
             self._resumed.discard(registration)
-        is_contended = order is not None and not order.pace.is_fast and len(self.registrations) + len(self.parked) > 1
+        is_contended = (
+            order is not None
+            and not order.pace.is_fast
+            and len(self.registrations) + len(self.parked_registrations) > 1
+        )
         if split is not None:
             self.pause(split)
         elif self._has_capacity():
-            if must_yield and self.parked and order is not None and order.is_strict:
+            if must_yield and self.parked_registrations and order is not None and order.is_strict:
                 self._park(registration)
             self._resume_next()
         elif not is_contended and self._deliveries.may_read_ahead(self.wire):
@@ -275,7 +281,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
         if self._order is not None:
             self._order.pace.on_full(self._deliveries.now())
         if served is not None:
-            self.parked[served] = None
+            self.parked_registrations[served] = None
         for registration in [item for item in self.registrations if item.state is not WatchState.PENDING]:
             self._park(registration)
 
@@ -285,7 +291,7 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
         self._unregister(registration)
         registration.state = WatchState.PARKED
         self._was_paused = True
-        self.parked[registration] = None
+        self.parked_registrations[registration] = None
         self._retain_pending_reply(registration)
 
     def _retain_pending_reply(self, registration: Registration) -> None:
@@ -312,12 +318,12 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
             self._release_pending_reply(registration)
             served = registration.send_reply(reply, revision)
             if served is not None:
-                self.parked[served] = None
+                self.parked_registrations[served] = None
                 self._retain_pending_reply(registration)
             if served is not None or not self.wire.writable:
                 return
         self.paused = False
-        parked, self.parked = self.parked, {}
+        parked, self.parked_registrations = self.parked_registrations, {}
         merged: dict[tuple[WatchSpec, int, bool], Registration] = {}
         for registration in parked:
             key = (registration.spec, registration.next_revision, registration.is_resumed)
@@ -329,16 +335,16 @@ class StreamRegistrations(BaseWatchStream[ClientWatch]):
                 merged[key] = registration
             else:
                 existing.absorb(registration)
-        self.parked = dict.fromkeys(merged.values())
+        self.parked_registrations = dict.fromkeys(merged.values())
         self._order, self._resumed = self._order or ResumeOrder(), set()
-        self._order.on_writable(self.parked, self._deliveries.now())
+        self._order.on_writable(self.parked_registrations, self._deliveries.now())
         self._resume_next()
 
     def _resume_next(self) -> None:
         order = self._order
-        while order is not None and self.parked and not (self._resumed or self.paused or self._overflow):
-            for registration in order.next_round(self.parked):
-                del self.parked[registration]
+        while order is not None and self.parked_registrations and not (self._resumed or self.paused or self._overflow):
+            for registration in order.next_round(self.parked_registrations):
+                del self.parked_registrations[registration]
                 if registration.next_revision <= self._deliveries.delivered_revision + 1:  # a future one delays none
                     self._resumed.add(registration)
                 self._register(registration, self._on_registered, registration)

@@ -31,10 +31,10 @@ from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import WATCH, Caller, cached_user_of, resolve_user
 from kvorum.node.front.watch.deliveries import Deliveries, MarkerCallback
-from kvorum.node.front.watch.grants import Grants
 from kvorum.node.front.watch.groups import ClientWatch, Registration, WatchState
 from kvorum.node.front.watch.registrations import StreamRegistrations
 from kvorum.node.front.watch.shared_streams import FIRST_ID, delays_others, first_revision, last_revision, renew_pin
+from kvorum.node.front.watch.watch_grants import WatchGrants
 from kvorum.node.links.requests import Op
 from kvorum.node.links.watch_checks import name_of, without_token
 from kvorum.pb.relay_pb2 import WatchExtension, WatchVerdict
@@ -83,7 +83,7 @@ class WatchStream(StreamRegistrations):
     _permit: _Permit | None = None
     """That of the create that is being handled."""
     _users: tuple[bytes, ...] = ()
-    """The distinct users of its watches. There are several only if a proxy presents grants."""
+    """The distinct users of its watches. There are several only if a proxy presents watch grants."""
     gets_losses = False
     """Whether a proxy shares its watches, and must therefore learn of losses."""
     access_version = 0
@@ -146,17 +146,17 @@ class WatchStream(StreamRegistrations):
             self._permit = None
             self._handle(request, size_bytes)
 
-    def _grants(self) -> Grants | None:
-        """Only a proxy gets and presents grants."""
+    def _watch_grants(self) -> WatchGrants | None:
+        """Only a proxy gets and presents watch grants."""
         session = self.wire.peer.session
         if self.is_operator or not session.account.is_shared:
             return None
-        return Grants(session, self._deliveries.member.calls)
+        return WatchGrants(session, self._deliveries.member.calls)
 
-    def _granted_user(self, create: WatchCreateRequest) -> bytes | None:
+    def _user_of_watch_grant(self, create: WatchCreateRequest) -> bytes | None:
         grant = _extension_of(create).grant if create.filters else b""
-        grants = self._grants() if grant else None
-        return None if grants is None else grants.user_of_grant(grant, create.key, create.range_end)
+        grants = self._watch_grants() if grant else None
+        return None if grants is None else grants.user_of_watch_grant(grant, create.key, create.range_end)
 
     def _queue_for_permission(self, request: WatchRequest, size_bytes: int, is_create: bool) -> None:
         """With authentication enabled, queues a create and all later requests until apply has authorized its range."""
@@ -165,7 +165,7 @@ class WatchStream(StreamRegistrations):
         queued = _QueuedRequest(request, size_bytes, is_create)
         self._queue.append(queued)
         self._add_pending(size_bytes)
-        if is_create and (granted := self._granted_user(request.create_request)) is not None:
+        if is_create and (granted := self._user_of_watch_grant(request.create_request)) is not None:
             self._request_permission(queued, granted)
         elif is_create:
             resolve_user(self._deliveries.member, self._caller, lambda user: self._request_permission(queued, user))
@@ -335,7 +335,7 @@ class WatchStream(StreamRegistrations):
         response = self._deliveries.header(revision) + watch.id_field + CREATED
         self._set_user(watch, b"" if permit is None else permit.user)
         if permit is not None:
-            response += self._encode_grant(permit.user, registration.spec[:2])
+            response += self._encode_watch_grant(permit.user, registration.spec[:2])
         if self._has_evicted_watches:
             response += WatchExtension(may_evict=True).SerializeToString()
         if watch.registration is not None and watch not in self._progress_notify_watches:
@@ -353,13 +353,13 @@ class WatchStream(StreamRegistrations):
             self._users += (user,)
         watch.user = self._users[self._users.index(user)]
 
-    def _encode_grant(self, user: bytes, key_range: Range) -> bytes:
+    def _encode_watch_grant(self, user: bytes, key_range: Range) -> bytes:
         """The fields that a proxy gets in a `created` response."""
-        grants = self._grants()
+        grants = self._watch_grants()
         if grants is None:
             return b""
         extension = WatchExtension(
-            grant=grants.grant_for(*key_range),
+            grant=grants.watch_grant_for(*key_range),
             identity=grants.identity_of(user),
             user=name_of(user),
             access_version=self._deliveries.access.losses.version,
@@ -391,7 +391,7 @@ class WatchStream(StreamRegistrations):
     def check_caught_up(self) -> None:
         """Sends the progress replies that a pause has delayed, if all watches are live again."""
         self._resume_next()
-        if self._was_paused and not self.parked and self.live_registrations == len(self.registrations):
+        if self._was_paused and not self.parked_registrations and self.live_registrations == len(self.registrations):
             self._was_paused, self._order = False, None
             delayed, self._delayed_progress_requests = self._delayed_progress_requests, 0
             self._send_progress(self._deliveries.delivered_revision, delayed)
@@ -524,7 +524,7 @@ class WatchStream(StreamRegistrations):
     def _close(self) -> None:
         self._deliveries.watches -= len(self.watches)
         super()._close()
-        for registration in (*self.registrations, *self.parked):
+        for registration in (*self.registrations, *self.parked_registrations):
             self._drop_registration(registration)
             registration.watches.clear()  # break the reference cycle
         if self._ticking:

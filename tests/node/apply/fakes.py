@@ -57,7 +57,7 @@ class FakeLinks:
 
     def grant(self, to: int, kind: int, size_bytes: int) -> None:
         outlet = self.outlet(to, kind)
-        outlet.grant(outlet.granted + size_bytes)
+        outlet.on_credit(outlet.credit_end + size_bytes)
 
     def send(self, to: int, kind: int, payload: bytes) -> None:
         start = self.outlet(to, kind).advance(len(payload))

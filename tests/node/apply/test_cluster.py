@@ -15,9 +15,9 @@ from kvorum.node.apply.reads import dispatch as reads_module
 from kvorum.node.apply.writes.pipeline import DEFER_S
 from kvorum.node.links.frames import (
     APPLIED,
-    GRANT_RETURNED,
     HEADER_BYTES,
     PROGRESS,
+    READ_GRANT_RETURNED,
     Frame,
     Kind,
     Process,
@@ -211,13 +211,13 @@ def test_single_voter_reads_skip_read_index_only_while_grant_is_held(member: Mem
     assert [number for number, _, _ in member.take_replies()] == [0]
     assert member.read_index_requests() == []
     member.notify_leadership(MEMBER, 2, reads_frame(get(b"b"), first=1))
-    (returned,) = member.links.take(Process.RAFT, Kind.GRANT_RETURNED)
-    assert GRANT_RETURNED.unpack_from(returned, HEADER_BYTES) == (2,)
+    (returned,) = member.links.take(Process.RAFT, Kind.READ_GRANT_RETURNED)
+    assert READ_GRANT_RETURNED.unpack_from(returned, HEADER_BYTES) == (2,)
     assert member.take_replies() == []
     assert member.read_index_requests() == [1]
     member.notify_leadership(MEMBER, 2, single_voter=True)
     assert [number for number, _, _ in member.take_replies()] == [1], "granted again"
-    assert member.links.take(Process.RAFT, Kind.GRANT_RETURNED) == []
+    assert member.links.take(Process.RAFT, Kind.READ_GRANT_RETURNED) == []
 
 
 # leases

@@ -22,11 +22,11 @@ from tests.node.links.waiting import wait_for
 def test_outlet_is_closed_without_credit_and_one_frame_may_overdraw() -> None:
     outlet = Outlet()
     assert not outlet.has_credit()
-    outlet.grant(10)
+    outlet.on_credit(10)
     assert outlet.has_credit()
     assert outlet.advance(1000) == 0  # a frame larger than the window passes, or it never could
     assert not outlet.has_credit()
-    outlet.grant(1001)
+    outlet.on_credit(1001)
     assert outlet.has_credit()
     assert outlet.advance(1) == 1000
 
@@ -37,7 +37,7 @@ def test_sending_without_credit_or_reducing_credit_raises() -> None:
     with pytest.raises(AssertionError):
         outlet.advance(1)
     with pytest.raises(AssertionError):
-        outlet.grant(4)
+        outlet.on_credit(4)
 
 
 @pytest.mark.parametrize("start", [0, 5, 20], ids=["repeated", "overlapping", "lost"])
@@ -58,9 +58,9 @@ def test_credit_window_bounds_in_flight_bytes_and_all_frames_arrive(
     window: int, sizes: list[int], schedule: list[bool]
 ) -> None:
     outlet, inlet = Outlet(), Inlet(window)
-    granted = inlet.next_grant()
+    granted = inlet.next_credit()
     assert granted == window
-    outlet.grant(window)
+    outlet.on_credit(window)
     to_send, in_flight, arrived = list(sizes), [], []
     steps = iter(schedule + [True, False] * (len(sizes) + 1))
     for send in steps:
@@ -72,9 +72,9 @@ def test_credit_window_bounds_in_flight_bytes_and_all_frames_arrive(
             inlet.accept(start, start + size)
             inlet.consume(size)
             arrived.append(size)
-            more = inlet.next_grant()
+            more = inlet.next_credit()
             if more is not None:
-                outlet.grant(more)
+                outlet.on_credit(more)
         assert sum(size for _, size in in_flight) <= window + max(sizes, default=0)
     assert arrived == sizes
 
@@ -122,7 +122,7 @@ def test_frames_arrive_in_order_and_consuming_returns_credit(pair: tuple[Links, 
     apply.open_inlet(Process.RAFT, Kind.ENTRIES)
     wait_for(raft.control_fds)
     assert raft.receive_control() == []  # credit is taken in, not returned
-    window = outlet.granted
+    window = outlet.credit_end
     body = b"x" * (window // 4)
     for _ in range(4):
         raft.send(Process.APPLY, Kind.ENTRIES, body)
@@ -131,7 +131,7 @@ def test_frames_arrive_in_order_and_consuming_returns_credit(pair: tuple[Links, 
     apply.consume(Process.RAFT, Kind.ENTRIES, 3 * len(body))
     wait_for(raft.control_fds)
     raft.receive_control()
-    assert outlet.granted == window + 3 * len(body)
+    assert outlet.credit_end == window + 3 * len(body)
 
 
 def test_windows_for_forwarded_replies_and_entries_do_not_shrink_with_the_memory_limit(
@@ -170,7 +170,7 @@ def test_frame_avoids_both_shortcuts_only_with_zeromq_only(zeromq_only, size):
         closing(Links(run_dir, Process.APPLY, [], buffers)) as apply,
         closing(Links(run_dir, Process.RAFT, [Process.APPLY], buffers, zeromq_only=zeromq_only)) as raft,
     ):
-        raft.outlet(Process.APPLY, Kind.ENTRIES).grant(1)
+        raft.outlet(Process.APPLY, Kind.ENTRIES).on_credit(1)
         raft.send(Process.APPLY, Kind.ENTRIES, bytes(size))
         assert len(apply.receive(queued=False)) == (not zeromq_only)
         if zeromq_only:

@@ -101,7 +101,7 @@ def test_single_voter_revokes_read_grant_before_adding_voter(tmp_path: Path) -> 
     voter.propose(unpack_frame(pack_frame(FRONT, Kind.CHANGES, 0, pack_batch(FRONT, A, INCARNATION, 1, [record]))))
     assert voter.entries() == []
     assert not voter.leadership()[-1][3]
-    voter.send_control(Kind.GRANT_RETURNED, b"")
+    voter.send_control(Kind.READ_GRANT_RETURNED, b"")
     (entry,) = voter.entries()
     assert entry[2] == EntryType.CONF_CHANGE
     assert voter.leadership() == []
@@ -118,7 +118,7 @@ def test_read_grant_is_restored_after_invalid_membership_change(tmp_path: Path) 
     voter = RaftUnderTest(child, SimulatedDisk(), member=A, members=(A,)).start()
     record = pack_record(Op.MEMBER_UPDATE, Member(ID=D, peerURLs=[url(D)]).SerializeToString())
     voter.propose(unpack_frame(pack_frame(FRONT, Kind.CHANGES, 0, pack_batch(FRONT, A, INCARNATION, 1, [record]))))
-    voter.send_control(Kind.GRANT_RETURNED, b"")
+    voter.send_control(Kind.READ_GRANT_RETURNED, b"")
     _, _, catch_up_to, single_voter = voter.leadership()[-1]
     assert single_voter and catch_up_to == voter.entries()[-1][0], (
         "entries that others may have acknowledged are applied first"
@@ -138,7 +138,7 @@ def test_single_voter_has_no_read_grant_while_it_has_learner(tmp_path: Path) -> 
         voter.propose(unpack_frame(pack_frame(FRONT, Kind.CHANGES, 0, batch)))
 
     change(1, Op.MEMBER_ADD)
-    voter.send_control(Kind.GRANT_RETURNED, b"")
+    voter.send_control(Kind.READ_GRANT_RETURNED, b"")
     assert voter.entries()[-1][2] == EntryType.CONF_CHANGE
     assert not voter.leadership()[-1][3]
     voter.links.take(Process.APPLY, Kind.LEADER_CONFIRMED)
@@ -232,7 +232,7 @@ def test_forwarded_member_add_revokes_read_grant_first(tmp_path: Path) -> None:
     voter.driver.on_messages(B, [request])
     assert voter.entries() == []
     assert [single_voter for *_, single_voter in voter.leadership()] == [False]
-    voter.send_control(Kind.GRANT_RETURNED, b"")
+    voter.send_control(Kind.READ_GRANT_RETURNED, b"")
     assert [type_ for _, _, type_, _ in voter.entries()] == [EntryType.CONF_CHANGE]
     assert voter.leadership() == []
     voter.stop()
@@ -251,7 +251,7 @@ def test_read_grant_is_not_restored_between_queued_changes(tmp_path: Path) -> No
         )
     voter.entries()
     assert [single_voter for *_, single_voter in voter.leadership()] == [False]
-    voter.send_control(Kind.GRANT_RETURNED, b"")
+    voter.send_control(Kind.READ_GRANT_RETURNED, b"")
     last = voter.entries()[-1]
     assert last[2] == EntryType.CONF_CHANGE
     ((_, _, catch_up_to, single_voter),) = voter.leadership()

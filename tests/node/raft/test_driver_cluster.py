@@ -408,7 +408,7 @@ def test_forwarded_replies_are_dropped_if_front_has_no_credit(group: Group) -> N
     group.elect(A)
     reply = FORWARD.pack(B, INCARNATION, FRONT) + REPLY.pack(1, 4, 0) + b"text"
     outlet = group[B].links.outlet(FRONT, Kind.REPLIES)
-    outlet.position = outlet.granted - 1
+    outlet.position = outlet.credit_end - 1
     for _ in range(2):
         group[B].driver.on_forward(A, b"a" + reply)
     group.request_change(B, Op.MOVE_LEADER, MoveLeaderRequest(targetID=C))  # a local rejection finds no credit either

@@ -48,8 +48,8 @@ class Link:
         self.grant()
 
     def grant(self) -> None:
-        if self.granting and (total := self.inlet.next_grant()) is not None:
-            self.outlet.grant(total)
+        if self.granting and (total := self.inlet.next_credit()) is not None:
+            self.outlet.on_credit(total)
 
     def send(self, items: list[bytes], _size_bytes: int = 0) -> None:
         payload = b"".join(items)

@@ -375,7 +375,7 @@ def stalled(world: World, client: Client) -> None:
     client.create()
     world.run()
     link = world.fronts[0].deliveries_link
-    link.outlet.granted = link.outlet.position
+    link.outlet.credit_end = link.outlet.position
     world.put(value=bytes(10_000))  # too large to wait for credit
     world.step_apply()
     world.step_watch()
@@ -397,8 +397,8 @@ def test_watcher_can_be_cancelled_in_every_phase(enter_phase: Callable[[World, C
     world.step_front()
     world.step_watch(0)
     assert b"k" not in phases(world) and world.registry.watchers == count - 1
-    world.fronts[0].deliveries_link.outlet.granted = 1 << 40
-    world.fronts[0].deliveries_link.inlet.granted = 1 << 40
+    world.fronts[0].deliveries_link.outlet.credit_end = 1 << 40
+    world.fronts[0].deliveries_link.inlet.credit_end = 1 << 40
     world.put(b"keeper")
     world.run()
     assert len(events_of(long_lived)) == 1

@@ -25,11 +25,11 @@ a new call or stream                     | 80 to 105   | is rejected            
     test_client_that_fills_the_pool_keeps_its_session_while_others_connect_and_call
 100 further calls that keep a session    | 80 to 105   | the socket is not read      | `Gate.must_pause`
     test_each_heavy_client_harms_only_itself[releases]
-a memory grant beside an active one      | 87.5 to 105 | waits                       | `Waiters.try_grant`
+a memory grant beside an active one      | 87.5 to 105 | waits                       | `Waiters.try_memory_grant`
     test_second_grant_stops_before_the_first_in_a_nearly_full_pool
 a new connection                         | 90          | waits in the accept queue   | `MemoryPool.admits_connection`
     test_storm_of_tls_connections_leaves_memory_for_their_watches
-the only active memory grant             | 90 to 107.5 | waits                       | `Waiters.try_grant`
+the only active memory grant             | 90 to 107.5 | waits                       | `Waiters.try_memory_grant`
     test_second_grant_stops_before_the_first_in_a_nearly_full_pool
 a large account's stall of 0.5 s         | 95          | is rejected or aborted      | `Output._relieve`
     test_full_pool_resets_stalled_clients_quickly_and_spares_a_reader

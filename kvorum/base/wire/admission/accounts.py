@@ -35,7 +35,7 @@ _FIRST_WATCHES: Final = -0.03
 """Watches do not end by themselves, so even these stop before calls do."""
 REJECT: Final = 0.0
 """The level at which new calls and streams are rejected, and output that has begun waits too."""
-GRANTED: Final = 0.05
+WITH_MEMORY_GRANT: Final = 0.05
 """The level up to which a large request that has waited may arrive."""
 SESSION: Final = 0.1
 """The level up to which work that keeps or ends a session continues."""
@@ -111,7 +111,7 @@ class Account:
     def fits_call(self) -> bool:
         """Whether a new call is admitted. A client that holds next to nothing outlasts all others that could wait or be
         rejected."""
-        return self.fits(GRANTED if self.size_bytes <= _LIGHT_BYTES and not self.is_shared else REJECT)
+        return self.fits(WITH_MEMORY_GRANT if self.size_bytes <= _LIGHT_BYTES and not self.is_shared else REJECT)
 
     def fits_watch(self, expected_bytes: int = 0) -> bool:
         """Whether a new watch need not wait. Every connection that is accepted can also have a few watches, which Go's

@@ -18,7 +18,7 @@ FLOOD_PART: Final = 0.1
 
 
 class Gate:
-    __slots__ = ("_calls_at_bound", "_shedders", "account", "granted_bytes", "input", "streams", "unchecked_calls")
+    __slots__ = ("_calls_at_bound", "_shedders", "account", "input", "memory_grant_bytes", "streams", "unchecked_calls")
 
     def __init__(self, account: Account) -> None:
         self.account = account
@@ -28,7 +28,7 @@ class Gate:
         """By the order of magnitude of the timeout, so that impatient calls do not cost the others their time."""
         self.unchecked_calls: float = MIN_CALLS
         """With fewer open calls, a unary call needs `check_call` only if memory is short."""
-        self.granted_bytes = 0
+        self.memory_grant_bytes = 0
         """The size of the connection's requests that have waited for memory, and have not finished."""
         self.streams = 0
         """The number of the connection's open streaming calls."""

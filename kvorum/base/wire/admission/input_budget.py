@@ -78,9 +78,9 @@ class InputBudget:
         self._head_bytes = size_bytes
 
     def must_pause(self, queued_bytes: int) -> bool:
-        """Whether the connection should not be read for now. One with queued responses or granted requests is always
+        """Whether the connection should not be read for now. One with queued responses or memory grants is always
         read, because those need its window updates and its data."""
-        if queued_bytes or self._gate.granted_bytes:
+        if queued_bytes or self._gate.memory_grant_bytes:
             return False
         return self._gate.must_pause(len(self._streams))
 
@@ -96,8 +96,8 @@ class InputBudget:
                 yield Backlog(call, call.account, self._progress_bytes, (), self._reject_half_received)
 
     def _reject_half_received(self) -> None:
-        """Rejects all half-received requests of a stalled client. Otherwise those that wait would each get a grant in
-        turn, and stall the other clients."""
+        """Rejects all half-received requests of a stalled client. Otherwise those that wait would each get a memory
+        grant in turn, and stall the other clients."""
         for call in self.half_received():
             self._reject_request(call, Reason.STALLED_REQUEST)
 

@@ -212,14 +212,14 @@ class Output:
         return sizes
 
     def _relieve(self, sizes: list[int]) -> None:
-        """Drops stalled backlogs until the pool is no longer short, and those whose grant others wait for. What that
-        frees is measured in the next sweep."""
+        """Drops stalled backlogs until the pool is no longer short, and those whose memory grant others wait for. What
+        that frees is measured in the next sweep."""
         ledger, backlogs, self._backlogs = self.ledger, self._backlogs, []
         freed_bytes = 0
         for backlog, size_bytes in zip(backlogs, sizes, strict=True):
             used_bytes = ledger.used_bytes - freed_bytes
             is_needed = used_bytes >= ledger.short_bytes or (
-                backlog.owner in self._waiters.grants and len(self._waiters) > 0
+                backlog.owner in self._waiters.memory_grants and len(self._waiters) > 0
             )
             is_urgent = used_bytes >= FULL * ledger.max_bytes and not backlog.account.fits(REJECT, -freed_bytes)
             stall_s = FULL_STALL_S if is_urgent else STALL_S
@@ -229,7 +229,7 @@ class Output:
             else:
                 self._backlogs.append(backlog)
         stalled = (backlog.owner for backlog in self._backlogs if self._is_stalled(backlog, FULL_STALL_S))
-        self._waiters.stalled_bytes = sum(self._waiters.grants.get(owner, 0) for owner in stalled)
+        self._waiters.stalled_bytes = sum(self._waiters.memory_grants.get(owner, 0) for owner in stalled)
 
     def _is_stalled(self, backlog: Backlog, stall_s: float) -> bool:
         has_large_steps = backlog.is_coarse or backlog.account.is_shared

@@ -1,8 +1,8 @@
 """The work that waits for memory. Smaller holders resume first.
 
 A large request is charged only for what has arrived, so half-received requests could fill the pool and wait for each
-other for ever. One that resumes therefore gets a *grant*: it no longer waits, and counts as expected memory until its
-call ends. A few grants are possible beyond the level at which requests wait.
+other for ever. One that resumes therefore gets a *memory grant*: it no longer waits, and counts as expected memory
+until its call ends. A few grants are possible beyond the level at which requests wait.
 
 Among similar holders, the polls that grant something alternate between the order of arrival and the order of size, in
 which responses and watches come first. So a request of 20 KB does not wait for a whole burst of large ones, and a large
@@ -13,7 +13,15 @@ from collections.abc import Callable, Hashable
 from typing import Final, NamedTuple
 
 from kvorum.base.timers import CallLater, Timer
-from kvorum.base.wire.admission.accounts import GRANTED, REJECT, REQUEST_COPIES, REQUESTS, SESSION, Account, Ledger
+from kvorum.base.wire.admission.accounts import (
+    REJECT,
+    REQUEST_COPIES,
+    REQUESTS,
+    SESSION,
+    WITH_MEMORY_GRANT,
+    Account,
+    Ledger,
+)
 
 POLL_S: Final = 0.005
 MAX_POLL_S: Final = 0.1
@@ -25,7 +33,7 @@ MAX_POLL_SHARE: Final = 0.1
 RECENT_S: Final = 0.5
 """While the pool is not short, only the grants of this time are expected, so that slow senders delay no others."""
 
-_FURTHER_GRANTS: Final = 0.075
+_FURTHER_MEMORY_GRANTS: Final = 0.075
 """For a small account of the largest tenant, this is a pool that is 95 % full. The rest is for the last request and the
 smallest clients' calls."""
 
@@ -51,10 +59,10 @@ class Waiters:
         self._call_later = call_later
         self._now = now
         self._waiting: dict[Hashable, _Waiter] = {}
-        self.grants: dict[Hashable, int] = {}
+        self.memory_grants: dict[Hashable, int] = {}
         self.stalled_bytes = 0
         """The grants whose clients have sent nothing lately. They must not delay the others until they are dropped."""
-        self._granted_bytes = self._recent_bytes = 0
+        self._memory_grant_bytes = self._recent_bytes = 0
         self._recent_until = 0.0
         self._prefers_small = False
         self._timer: Timer | None = None
@@ -75,11 +83,11 @@ class Waiters:
         self._waiting[key] = _Waiter(account, own_bytes, try_resume, size_bytes)
         self._poll_soon()
 
-    def try_grant(self, key: Hashable, account: Account, size_bytes: int) -> bool:
+    def try_memory_grant(self, key: Hashable, account: Account, size_bytes: int) -> bool:
         """Gives a request its memory grant if the pool has the capacity, and returns whether it did."""
         if (now := self._now()) >= self._recent_until:
             self._recent_bytes, self._recent_until = 0, now + RECENT_S
-        active_bytes = max(0, self._granted_bytes - self.stalled_bytes)
+        active_bytes = max(0, self._memory_grant_bytes - self.stalled_bytes)
         granted_bytes = active_bytes if self._ledger.is_short else min(active_bytes, self._recent_bytes)
         expected_bytes = REQUEST_COPIES * (granted_bytes + size_bytes)
         min_bytes = self._ledger.min_progress_bytes
@@ -88,34 +96,36 @@ class Waiters:
         else:  # the second condition keeps a pool that is full of half-received requests busy
             # One active grant is enough for progress. Further ones stop earlier and allow for the active ones. They
             # ignore their own size, or small requests could overtake a large one for ever.
-            level = _FURTHER_GRANTS if granted_bytes else SESSION
-            level = level if self._granted_bytes - active_bytes < min_bytes else REJECT
+            level = _FURTHER_MEMORY_GRANTS if granted_bytes else SESSION
+            level = level if self._memory_grant_bytes - active_bytes < min_bytes else REJECT
             fits = account.fits(REJECT, expected_bytes, is_large=True) or (
                 self._ledger.by_purpose[REQUESTS] < REQUEST_COPIES * min_bytes
                 and account.fits(level, REQUEST_COPIES * granted_bytes, is_large=True)
             )
         if not fits:
             return False
-        self.grants[key] = size_bytes
-        self._granted_bytes += size_bytes
+        self.memory_grants[key] = size_bytes
+        self._memory_grant_bytes += size_bytes
         self._recent_bytes += size_bytes
         return True
 
     def may_receive(self, key: Hashable, account: Account) -> bool:
         """Whether more of a large request may be buffered. A proxy's are rejected before its small calls."""
-        if key in self.grants:
-            return account.fits(SESSION + GRANTED if self._has_few_grants else GRANTED, is_large=True)
+        if key in self.memory_grants:
+            return account.fits(
+                SESSION + WITH_MEMORY_GRANT if self._has_few_memory_grants else WITH_MEMORY_GRANT, is_large=True
+            )
         return account.fits(REJECT, is_large=True) if account.is_shared else account.fits_call()
 
     @property
-    def _has_few_grants(self) -> bool:
-        return len(self.grants) == 1 or self._granted_bytes <= 2 * self._ledger.min_progress_bytes
+    def _has_few_memory_grants(self) -> bool:
+        return len(self.memory_grants) == 1 or self._memory_grant_bytes <= 2 * self._ledger.min_progress_bytes
 
     def remove(self, key: Hashable) -> None:
         """Forgets work that is finished, whether it waits, has a memory grant or has needed neither."""
         self._waiting.pop(key, None)
-        if key in self.grants:
-            self._granted_bytes -= self.grants.pop(key)
+        if key in self.memory_grants:
+            self._memory_grant_bytes -= self.memory_grants.pop(key)
             self._poll_soon()
 
     def _poll_soon(self) -> None:

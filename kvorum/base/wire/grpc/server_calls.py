@@ -252,42 +252,44 @@ class UnaryCall(Stream, ServerCall):
             self.fail(error.code, error.text)
             return
         if connection.windows.is_throttling or not self.account.fits_request():
-            self.wait_for_grant(size_bytes)
+            self.wait_for_memory_grant(size_bytes)
         if end_stream and self.id not in connection.windows.waiting:
             self._deliver(connection)
 
-    def wait_for_grant(self, size_bytes: int | None = None) -> None:
+    def wait_for_memory_grant(self, size_bytes: int | None = None) -> None:
         """Makes a large request wait for a memory grant, unless it already waits or has one."""
         reader = self.reader
         assert reader is not None
         waiters, waiting = self.connection.shared.pool.waiters, self.connection.windows.waiting
         size_bytes = size_bytes or reader.announced_bytes
-        if size_bytes > SMALL_BYTES and self.id not in waiting and self not in waiters.grants:
+        if size_bytes > SMALL_BYTES and self.id not in waiting and self not in waiters.memory_grants:
             waiting[self.id] = None
-            waiters.add(self, self.account, partial(self._try_grant, size_bytes), lambda: reader.held_bytes, size_bytes)
+            waiters.add(
+                self, self.account, partial(self._try_memory_grant, size_bytes), lambda: reader.held_bytes, size_bytes
+            )
 
-    def _try_grant(self, size_bytes: int) -> bool:
+    def _try_memory_grant(self, size_bytes: int) -> bool:
         connection = self.connection
         gate = connection.gate
         pool = connection.shared.pool
-        has_capacity = gate.granted_bytes < connection.limits.throttle_bytes
-        if not (has_capacity and pool.waiters.try_grant(self, self.account, size_bytes)):
+        has_capacity = gate.memory_grant_bytes < connection.limits.throttle_bytes
+        if not (has_capacity and pool.waiters.try_memory_grant(self, self.account, size_bytes)):
             return False
-        gate.granted_bytes += size_bytes
+        gate.memory_grant_bytes += size_bytes
         del connection.windows.waiting[self.id]
         assert self.reader is not None
         if self.remote_closed:
             self._deliver(connection)
         else:
-            connection.send_control(connection.windows.grant_request(self, self.reader.missing_bytes))
+            connection.send_control(connection.windows.open_request_window(self, self.reader.missing_bytes))
             pool.output.track(connection.input_budget, 0)
-        connection.on_granted()
+        connection.on_memory_grant()
         return True
 
-    def end_grant(self) -> None:
+    def end_memory_grant(self) -> None:
         connection, waiters = self.connection, self.connection.shared.pool.waiters
         connection.windows.waiting.pop(self.id, None)
-        connection.gate.granted_bytes -= waiters.grants.get(self, 0)
+        connection.gate.memory_grant_bytes -= waiters.memory_grants.get(self, 0)
         waiters.remove(self)
 
     def _deliver(self, connection: "ServerConnection") -> None:
@@ -297,7 +299,7 @@ class UnaryCall(Stream, ServerCall):
         assert reader is not None
         connection.on_input_freed(self, reader.held_bytes)
         if not self.route.is_write:  # a read or a lock may stay open for long
-            self.end_grant()
+            self.end_memory_grant()
         try:
             message = reader.next()
         except codec.MessageError as error:

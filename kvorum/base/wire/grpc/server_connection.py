@@ -224,7 +224,7 @@ class ServerConnection(Connection):
         self.send_control(self.windows.replenish(stream))
         self._regulate()
 
-    def on_granted(self) -> None:
+    def on_memory_grant(self) -> None:
         self._regulate()
         self._mark_dirty()  # the shell may have to read the socket again
 
@@ -359,7 +359,7 @@ class ServerConnection(Connection):
     def _regulate(self) -> None:
         if not self.windows.is_throttling and self.windows.should_throttle:
             for call in self.input_budget.half_received():  # the smaller window applies to all streams
-                call.wait_for_grant()
+                call.wait_for_memory_grant()
         super()._regulate()
 
     def _replenish_connection(self) -> None:
@@ -692,7 +692,7 @@ class ServerConnection(Connection):
         """Releases the memory grant and the deadline of a call whose outcome is decided. The call may stay open until
         its response is sent."""
         if isinstance(call, UnaryCall):
-            call.end_grant()
+            call.end_memory_grant()
         if call.slot:
             self.shared.deadlines.discard(call, call.slot)
             call.slot = 0

@@ -65,7 +65,7 @@ class GrpcProtocol(asyncio.Protocol):
         "_time",
         "_transport",
         "connection",
-        "parked_until",
+        "quiet_until_s",
     )
 
     def __init__(self, server: "Server", transport: asyncio.Transport, accepted_at: float) -> None:
@@ -77,7 +77,7 @@ class GrpcProtocol(asyncio.Protocol):
         self._input_share: InputShare | None = None
         self._close_by: float | None = None
         self._linger: Linger | None = None
-        self.parked_until = 0
+        self.quiet_until_s = 0
         """The second of the next tick, or 0 if it is ticked each second."""
         high_bytes = min(_WRITE_HIGH, send_buffer_bytes(transport))
         transport.set_write_buffer_limits(high=high_bytes, low=high_bytes // 4)
@@ -154,8 +154,8 @@ class GrpcProtocol(asyncio.Protocol):
         server.bytes_received += len(data)
         last_stream_id = connection.last_stream_id
         connection.receive(data, self._time())
-        if self.parked_until and connection.last_stream_id != last_stream_id:
-            server.unpark(self)
+        if self.quiet_until_s and connection.last_stream_id != last_stream_id:
+            server.resume_ticks(self)
         if (
             connection.out
             or connection.ready_streams
@@ -169,7 +169,7 @@ class GrpcProtocol(asyncio.Protocol):
             now = self._time()
             connection.on_socket_read(False, now)  # a pause does not show that the server is too slow
             self._begin_pause(Pause.MEMORY, now)
-            server.unpark(self)
+            server.resume_ticks(self)
         if connection.shared.deadlines.has_earlier_slot:
             server.schedule_deadline_timer()
 
@@ -230,11 +230,11 @@ class GrpcProtocol(asyncio.Protocol):
                 self._end_pause(Pause.MEMORY)
                 self.connection.send_control(frames.settings({}))  # its keepalive ping may be behind the unread data
         elif (quiet_until := self.connection.quiet_until(now)) > now + TICK_S:
-            self._server.park(self, quiet_until)
+            self._server.suspend_ticks(self, quiet_until)
         self.write()
 
     def drain(self) -> None:
-        self._server.unpark(self)
+        self._server.resume_ticks(self)
         self.connection.drain(self._time())
         self.write()
 
@@ -251,7 +251,7 @@ class GrpcProtocol(asyncio.Protocol):
         A proxy would forward the error to its clients. Without the connection, it connects again with a renewed
         certificate, or else its clients fail over.
         """
-        self._server.unpark(self)
+        self._server.resume_ticks(self)
         if self.peer.proxy_name:
             self.peer.session.denial = status
             self.connection.reject(status.message)
@@ -322,7 +322,7 @@ class GrpcProtocol(asyncio.Protocol):
         if self._close_by is None:
             self._close_by = self._time() + (_LINGER_S if self.connection.closed else _DRAINED_LINGER_S)
             self._linger = None if self.connection.closed else Linger()
-            self._server.unpark(self)
+            self._server.resume_ticks(self)
             violation = self.connection.violation
             if violation is not None and violation.code != frames.ErrorCode.NO_ERROR:
                 self._server.on_violation(self.connection.peer.address, violation.text)

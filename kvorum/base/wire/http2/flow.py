@@ -62,11 +62,11 @@ class SendWindow:
     The sender only subtracts from its credit. It passes the rest to `renew` and `extend`, which return the new credit.
     """
 
-    __slots__ = ("_granted_bytes", "_issued_bytes", "_turn_end_bytes")
+    __slots__ = ("_issued_bytes", "_turn_end_bytes", "_window_end_bytes")
 
     def __init__(self) -> None:
         # All three count from the start of the connection.
-        self._granted_bytes = frames.DEFAULT_WINDOW
+        self._window_end_bytes = frames.DEFAULT_WINDOW
         self._issued_bytes = self._turn_end_bytes = 0
 
     def sent_bytes(self, credit: int) -> int:
@@ -76,16 +76,16 @@ class SendWindow:
         """Starts an iteration that may send `turn_bytes`."""
         sent_bytes = self._issued_bytes - credit
         end_bytes = self._turn_end_bytes = sent_bytes + turn_bytes
-        self._issued_bytes = end_bytes if end_bytes < self._granted_bytes else self._granted_bytes
+        self._issued_bytes = end_bytes if end_bytes < self._window_end_bytes else self._window_end_bytes
         return self._issued_bytes - sent_bytes
 
     def extend(self, credit: int, increment: int) -> int:
         """Handles a WINDOW_UPDATE."""
         sent_bytes = self._issued_bytes - credit
-        self._granted_bytes += increment
-        if self._granted_bytes - sent_bytes > frames.MAX_WINDOW:
+        self._window_end_bytes += increment
+        if self._window_end_bytes - sent_bytes > frames.MAX_WINDOW:
             raise ProtocolViolation(ErrorCode.FLOW_CONTROL_ERROR, "connection window overflows")
-        self._issued_bytes = min(self._turn_end_bytes, self._granted_bytes)
+        self._issued_bytes = min(self._turn_end_bytes, self._window_end_bytes)
         return self._issued_bytes - sent_bytes
 
 

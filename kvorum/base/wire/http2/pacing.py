@@ -26,14 +26,14 @@ _ACTIVE_S: Final = 5.0
 class Pacer:
     """Measures the input of one connection in periods of at least a round trip."""
 
-    __slots__ = ("_bytes_per_s", "_granted_at", "_open_streams", "_period_bytes", "_period_end", "_retain_until")
+    __slots__ = ("_bytes_per_s", "_open_streams", "_opened_at", "_period_bytes", "_period_end", "_retain_until")
 
     def __init__(self, open_streams: Container[int]) -> None:
         self._open_streams = open_streams
         self._period_end = self._retain_until = -inf
         self._period_bytes = 0
         self._bytes_per_s = 0.0
-        self._granted_at: dict[int, float] = {}
+        self._opened_at: dict[int, float] = {}
         """For each active stream, the end of the period in which it last needed more window."""
 
     def on_received(self, size_bytes: int, round_trip_s: float, now: float) -> None:
@@ -47,12 +47,12 @@ class Pacer:
             self._bytes_per_s, self._retain_until = bytes_per_s, now + RETAIN_S
 
     def _forget_inactive_streams(self, now: float) -> None:
-        for stream_id, granted_at in list(self._granted_at.items()):
-            if stream_id not in self._open_streams or now >= granted_at + _ACTIVE_S:
-                del self._granted_at[stream_id]
+        for stream_id, opened_at in list(self._opened_at.items()):
+            if stream_id not in self._open_streams or now >= opened_at + _ACTIVE_S:
+                del self._opened_at[stream_id]
 
     def window_for(self, stream_id: int, round_trip_s: float) -> int:
         """The share of a stream that needs more window."""
-        self._granted_at[stream_id] = self._period_end
+        self._opened_at[stream_id] = self._period_end
         total_bytes = self._bytes_per_s * (min(round_trip_s, _MAX_ROUND_TRIP_S) + MAX_DELAY_S)
-        return int(total_bytes / len(self._granted_at))
+        return int(total_bytes / len(self._opened_at))

@@ -17,7 +17,7 @@ from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.http2.pacing import FIRST_WINDOW_BYTES, Pacer
 from kvorum.base.wire.limits import ConnectionLimits
 
-_LARGEST_GRANT: Final = frames.MAX_WINDOW >> 1  # a message's window and a later growth must not overflow together
+_LARGEST_WINDOW: Final = frames.MAX_WINDOW >> 1  # a message's window and a later growth must not overflow together
 
 _BYTES_PER_S: Final = 512 << 20
 """A client's windows are sized for this throughput, which is above what it can process."""
@@ -86,7 +86,7 @@ class ReceiveWindows:
 
     def grow(self, size_bytes: int = frames.MAX_WINDOW) -> bytes:
         """Raises the window of all streams to this size, within the limit."""
-        size_bytes = min(size_bytes, self._limits.max_stream_window_bytes, _LARGEST_GRANT)
+        size_bytes = min(size_bytes, self._limits.max_stream_window_bytes, _LARGEST_WINDOW)
         if size_bytes <= self._full_window:
             return b""
         self._full_window = size_bytes
@@ -121,24 +121,24 @@ class ReceiveWindows:
             return b""
         if not self._is_client and (settings := self.grow()):
             return settings + self.replenish(stream)
-        return self.grant(stream, 0 if stream.reader is None else stream.reader.missing_bytes)
+        return self.open_stream_window(stream, 0 if stream.reader is None else stream.reader.missing_bytes)
 
-    def grant(self, stream: Stream, missing_bytes: int) -> bytes:
+    def open_stream_window(self, stream: Stream, missing_bytes: int) -> bytes:
         """Restores the window, or opens it for the rest of a larger message."""
         if self.pacer is not None:
             useful_bytes = missing_bytes if self.is_throttling else max(missing_bytes, self._full_window)
             missing_bytes = min(useful_bytes, self.pacer.window_for(stream.id, self.round_trip_s))
-        window = max(self.stream_window, min(missing_bytes, self._limits.message_window_bytes, _LARGEST_GRANT))
+        window = max(self.stream_window, min(missing_bytes, self._limits.message_window_bytes, _LARGEST_WINDOW))
         increment = window - stream.recv_window
         if increment <= 0:
             return b""
         stream.recv_window = window
         return frames.window_update(stream.id, increment)
 
-    def grant_request(self, stream: Stream, missing_bytes: int) -> bytes:
+    def open_request_window(self, stream: Stream, missing_bytes: int) -> bytes:
         """Also opens the connection's window once for the rest of a request that has been granted its memory. That
-        window is small while memory is short, so a distant client would hold its grant for many round trips."""
-        update = self.grant(stream, missing_bytes)
+        window is small while memory is short, so a distant client would hold its memory grant for many round trips."""
+        update = self.open_stream_window(stream, missing_bytes)
         increment = min(missing_bytes, self._limits.connection_window_bytes) - self.connection_window
         if increment <= 0:
             return update

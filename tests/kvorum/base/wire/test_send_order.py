@@ -86,7 +86,7 @@ def distant_client(path, round_trip_s=0.05):
 def window_after(windows, size_bytes, now, stream_id=3):
     windows.pacer.on_received(size_bytes, windows.round_trip_s, now)
     response = windows._streams[stream_id] = Stream(stream_id, 0, 0)
-    windows.grant(response, 100 * MIB)
+    windows.open_stream_window(response, 100 * MIB)
     return response.recv_window
 
 

@@ -216,7 +216,7 @@ def test_at_most_one_periodic_progress_query_is_pending(world: World, client: Cl
     watch(world, client, progress_notify=True)
     world.fronts[0].deliveries_link.granting = False
     link = world.fronts[0].deliveries_link
-    link.outlet.granted = link.outlet.position
+    link.outlet.credit_end = link.outlet.position
     world.pass_time(10 * INTERVAL_S)
     assert len(world.fronts[0].deliveries._pending_markers) == 1
 

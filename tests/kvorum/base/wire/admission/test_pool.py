@@ -76,7 +76,7 @@ def waiting(server):
 def granted(server):
     peer = waiting(server)
     server.clock.advance(0.1)
-    assert server.pool.waiters.grants
+    assert server.pool.waiters.memory_grants
     return peer
 
 
@@ -126,7 +126,7 @@ def test_every_charge_returns_to_zero(server, state, ending):
     ENDINGS[ending](peer)
     peer.calls.clear()
     server.clock.advance(2 * IDLE_SWEEP_S)
-    assert not any(server.pool.usage().values()) and not (server.pool.waiters or server.pool.waiters.grants)
+    assert not any(server.pool.usage().values()) and not (server.pool.waiters or server.pool.waiters.memory_grants)
 
 
 @pytest.mark.parametrize("size_bytes", [10, 5000, 40_000])
@@ -259,7 +259,7 @@ def test_pressure_is_reported_only_while_it_is_sustained(server):
 def test_grants_of_moderate_size_in_a_short_pool_leave_memory_for_the_smallest_clients(server, percent, size_bytes):
     ledger, _fill = server.pool.ledger, server.fill(percent / 100)
     accounts = [ledger.new_account() for _ in range(1000)]
-    granted = [account for account in accounts if server.pool.waiters.try_grant(account, account, size_bytes)]
+    granted = [account for account in accounts if server.pool.waiters.try_memory_grant(account, account, size_bytes)]
     for account in granted:
         account.charge(REQUEST_COPIES * size_bytes, REQUESTS)
     assert len(granted) >= (2 if percent < 92 else 1) and ledger.new_account().fits_call()
@@ -268,17 +268,17 @@ def test_grants_of_moderate_size_in_a_short_pool_leave_memory_for_the_smallest_c
 @pytest.mark.parametrize(("percent", "is_granted"), [(88, True), (91, True), (94, True), (96, False)])
 def test_second_grant_stops_before_the_first_in_a_nearly_full_pool(server, percent, is_granted):
     ledger, waiters, _fill = server.pool.ledger, server.pool.waiters, server.fill(percent / 100)
-    assert waiters.try_grant("first", ledger.new_account(), 20 * KIB)
-    assert waiters.try_grant("second", ledger.new_account(), 20 * KIB) == is_granted
+    assert waiters.try_memory_grant("first", ledger.new_account(), 20 * KIB)
+    assert waiters.try_memory_grant("second", ledger.new_account(), 20 * KIB) == is_granted
 
 
 @pytest.mark.parametrize("percent", range(88, 100))
 def test_small_requests_do_not_overtake_a_large_one_in_a_nearly_full_pool(server, percent):
     account, waiters, _fill = server.pool.ledger.new_account(), server.pool.waiters, server.fill(percent / 100)
     for number in range(50):
-        if is_large_granted := waiters.try_grant("large", account, 10 * MIB):
+        if is_large_granted := waiters.try_memory_grant("large", account, 10 * MIB):
             waiters.remove("large")
-        assert waiters.try_grant(number, account, 100 * KIB) == is_large_granted
+        assert waiters.try_memory_grant(number, account, 100 * KIB) == is_large_granted
 
 
 @pytest.mark.parametrize(("senders", "part"), [(1, 1 / 2), (2, 1 / 3), (20, 1 / 4), (100, 1 / 4)])
@@ -300,7 +300,7 @@ def test_input_in_flight_does_not_put_a_waiting_request_behind_later_ones(server
     assert len(server.pool.waiters) == len(peers)
     fill.resize(0)
     server.clock.advance(0.1)
-    assert list(server.pool.waiters.grants) == [peer.core.streams[1] for peer in peers]
+    assert list(server.pool.waiters.memory_grants) == [peer.core.streams[1] for peer in peers]
 
 
 def connection_credit(peer):
@@ -331,7 +331,7 @@ def grant_order(server, sizes, *, repeats=()):
         key, account = object(), server.pool.ledger.new_account()
 
         def try_resume():
-            if len(granted) == 1 or not waiters.try_grant(key, account, size_bytes):
+            if len(granted) == 1 or not waiters.try_memory_grant(key, account, size_bytes):
                 return False
             granted.append(key)
             order.append(size_bytes)
@@ -370,9 +370,9 @@ def test_grpc_request_waits_with_its_announced_size(server):
     fill = server.fill(0.85)
     burst, small = [server.announce(MIB) for _ in range(40)], server.announce(20 * KIB)
     server.clock.advance(0.1)
-    grants = server.pool.waiters.grants
+    grants = server.pool.waiters.memory_grants
     for _ in range(2):
-        next(iter(grants)).end_grant()
+        next(iter(grants)).end_memory_grant()
         server.clock.advance(0.1)
     assert small.core.streams[1] in grants and burst[-1].core.streams[1] not in grants
     fill.resize(0)

@@ -158,7 +158,7 @@ def run_mix(seed, kinds=None):
             client.close()
         world.backlog.clear()
         world.clock.advance(10)
-        assert not any(world.pool.usage().values()) and not world.pool.waiters.grants, "memory stays charged"
+        assert not any(world.pool.usage().values()) and not world.pool.waiters.memory_grants, "memory stays charged"
 
 
 def has_unfinished_calls(client):
@@ -239,7 +239,7 @@ FAULTS = {
     ),
     "no grant in a full pool": (
         waiters.Waiters,
-        "try_grant",
+        "try_memory_grant",
         lambda self, key, account, size_bytes: False,
         uploads,
         "deadlock|quiet client",

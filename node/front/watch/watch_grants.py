@@ -1,8 +1,8 @@
 """Signs and verifies what a member has established on a proxy's connection, so that a watch outlasts its token (W24).
 
-An *identity* proves that a user has presented a valid token. A *grant* proves that a range was authorized for a watch.
-Together they only take the place of the token: the user's current permissions are always checked.
-Other connections get neither, because a load balancer's may outlast its client.
+An *identity* proves that a user has presented a valid token. A *watch grant* proves that a range was authorized for a
+watch. Together they only take the place of the token: the user's current permissions are always checked. Other
+connections get neither, because a load balancer's may outlast its client.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.links.requests import AuthMethod
 
 
-class Grants:
+class WatchGrants:
     """The signatures of one connection in one keyspace."""
 
     __slots__ = ("_scope", "_secret")
@@ -35,12 +35,12 @@ class Grants:
         user = identity[SIGNATURE_BYTES:]
         return user if user and hmac.compare_digest(identity, self.identity_of(user)) else None
 
-    def grant_for(self, key: bytes, range_end: bytes) -> bytes:
+    def watch_grant_for(self, key: bytes, range_end: bytes) -> bytes:
         return self._sign(b"range %d %b%b" % (len(key), key, range_end))
 
-    def user_of_grant(self, grant: bytes, key: bytes, range_end: bytes) -> bytes | None:
+    def user_of_watch_grant(self, grant: bytes, key: bytes, range_end: bytes) -> bytes | None:
         """The packed user of the identity that follows a valid grant for this range."""
-        if not hmac.compare_digest(grant[:SIGNATURE_BYTES], self.grant_for(key, range_end)):
+        if not hmac.compare_digest(grant[:SIGNATURE_BYTES], self.watch_grant_for(key, range_end)):
             return None
         return self.user_of(grant[SIGNATURE_BYTES:])
 
