@@ -342,11 +342,8 @@ def is_local_address(address: str) -> bool:
     return True
 
 
-def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
-    """Serve until one of STOP_SIGNALS and return its number. Raises StartFailed and ListenFailed."""
-    fd_limit = raise_fd_limit()
-    inherited = handover.take(config.listen_addr, environ, log)  # First, so that a failure below closes them.
-    standby = parse_standby_endpoints(config)
+def _find_endpoints(config: GatewayConfig, log: Logger) -> tuple[Endpoint, ...]:
+    """Returns the endpoints from DNS if it has any, and otherwise those of --endpoints."""
     endpoints: tuple[Endpoint, ...] = ()
     if config.discovery_srv:
         from kvorum.base.net.srv import srv_records
@@ -357,7 +354,24 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
         endpoints = discover(config, srv_records, verify, log)
     if not endpoints and (config.has_explicit_endpoints or not config.discovery_srv):
         endpoints = parse_endpoints(config.endpoints)
-    endpoints += standby
+    return endpoints
+
+
+def _adopt_connections(inherited: list[handover.Pair], pool: EndpointPool, relay: Relay, max_connections: int) -> None:
+    """Takes over the previous process's connections, and closes those that cannot be served."""
+    while inherited:
+        client, backend = inherited.pop()
+        if relay.connections >= max_connections or not pool.adopt(client, backend):
+            client.close()
+            backend.close()
+
+
+def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
+    """Serve until one of STOP_SIGNALS and return its number. Raises StartFailed and ListenFailed."""
+    fd_limit = raise_fd_limit()
+    inherited = handover.take(config.listen_addr, environ, log)  # First, so that a failure below closes them.
+    standby = parse_standby_endpoints(config)
+    endpoints = _find_endpoints(config, log) + standby
     listen_address = resolve_listen_addr(config.listen_addr, resolve_host)
     metrics_address = resolve_metrics_addr(config.metrics_addr, resolve_host) if config.metrics_addr else None
     is_own = partial(is_own_address, listen_address, is_local_address)
@@ -395,11 +409,8 @@ def run(config: GatewayConfig, environ: Mapping[str, str], log: Logger) -> int:
     )
     for result in resolved:
         pool.on_resolved(result)
-    while inherited:  # With a standby, the active cluster may have changed meanwhile.
-        client, backend = inherited.pop()
-        if standby or relay.connections >= limits.connections or not pool.adopt(client, backend):
-            client.close()
-            backend.close()
+    # With a standby, the active cluster may have changed meanwhile.
+    _adopt_connections(inherited, pool, relay, max_connections=0 if standby else limits.connections)
     if relay.connections:
         log.info("resumed the connections of the previous process", connections=relay.connections)
     metrics_server = None if metrics_address is None else metrics.MetricsServer(listen_tcp(*metrics_address), pool, log)

@@ -37,29 +37,39 @@ def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: M
     """
     checked = {f"--{flag.name}" for flag in flags} - {"--cacert", "--cert", "--key"}  # empty, these are errors
     warnings = [f"{flag} is empty" for flag in empty_security_flags(parsed) if flag in checked]
-    known = {prefix + name for prefix in PREFIXES for name in FLAGLESS_VARIABLES}
-    known |= {env_variable(flag, prefix) for prefix in PREFIXES for flag in OTHER_CLUSTER}
     from_command_line = frozenset(parsed.changed)
     for flag in flags:
-        kvorum_variable, etcd_variable = (env_variable(flag, prefix) for prefix in PREFIXES)
-        known |= {kvorum_variable, etcd_variable}
-        if flag.name in from_command_line:
-            if environment.get(etcd_variable) and flag.name not in _SET_BY_ENV_FILES:
-                raise CommandFailed(f"both --{flag.name} and the variable {etcd_variable} are set: unset one of them")
-            continue
-        value = environment.get(kvorum_variable) or environment.get(etcd_variable)
-        if value:
-            try:
-                parsed.set_value(flag, value)
-            except ValueError as error:
-                name = kvorum_variable if environment.get(kvorum_variable) else etcd_variable
-                warnings.append(f"the variable {name} is ignored: {error}")
-        elif is_security_setting(flag.name):
-            warnings += [
-                f"the variable {name} is empty" for name in (kvorum_variable, etcd_variable) if name in environment
-            ]
-    unknown = [name for name in sorted(environment) if name.startswith(PREFIXES) and name not in known]
+        _, etcd_variable = _variables_of(flag)
+        if flag.name not in from_command_line:
+            warnings += _fill_from_variables(parsed, flag, environment)
+        elif environment.get(etcd_variable) and flag.name not in _SET_BY_ENV_FILES:
+            raise CommandFailed(f"both --{flag.name} and the variable {etcd_variable} are set: unset one of them")
+    unknown = _unknown_variables(flags, environment)
     return [*warnings, *[f"the variable {name} is ignored: no flag has this name" for name in unknown]]
+
+
+def _variables_of(flag: Flag) -> list[str]:
+    """Returns the flag's KVORUMCTL_ and ETCDCTL_ variables, in order of precedence."""
+    return [env_variable(flag, prefix) for prefix in PREFIXES]
+
+
+def _fill_from_variables(parsed: ParsedFlags, flag: Flag, environment: Mapping[str, str]) -> list[str]:
+    """Sets the flag from the first of its variables that has a value, and returns warnings."""
+    present = [name for name in _variables_of(flag) if name in environment]
+    for name in present:
+        if environment[name]:
+            try:
+                parsed.set_value(flag, environment[name])
+            except ValueError as error:
+                return [f"the variable {name} is ignored: {error}"]
+            return []
+    return [f"the variable {name} is empty" for name in present] if is_security_setting(flag.name) else []
+
+
+def _unknown_variables(flags: Sequence[Flag], environment: Mapping[str, str]) -> list[str]:
+    known = {prefix + name for prefix in PREFIXES for name in FLAGLESS_VARIABLES}
+    known |= {name for flag in (*flags, *OTHER_CLUSTER) for name in _variables_of(flag)}
+    return [name for name in sorted(environment) if name.startswith(PREFIXES) and name not in known]
 
 
 def reject_keyspace(

@@ -3,7 +3,7 @@
 `parse` is pure: file access and host address lookup are passed in, and it returns the action to take.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -13,7 +13,7 @@ from kvorum.base.durations import duration_in_words
 from kvorum.base.net.urls import is_mistyped_ip, quote
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import Level, LogSettings
-from kvorum.node.config import Config
+from kvorum.node.config import Config, Join
 from kvorum.node.flags.build import FlagValues, build_config, build_log_settings
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.command_line import HelpRequested, UsageError, read_command_line
@@ -70,21 +70,8 @@ def parse(
         if command_line.flags.get("version"):
             return Exit(0, stdout=version_text())
         log_records += [warning("obsolete flag is ignored", flag="--" + name) for name in command_line.ignored]
-        path = command_line.flags.get("config-file", environ.get("ETCD_CONFIG_FILE", ""))
-        if path:
-            log_records.append(info("loading server configuration from file", path=path))
-            from kvorum.node.flags.config_file import read_config_file  # lazy: the YAML parser is slow to import
-
-            empty: dict[str, str] = {}
-            flags, new_records = read_config_file(str(path), read_file, empty.__setitem__)
-        else:
-            from_environment, new_records = read_environment(environ, command_line.flags)
-            flags = from_environment | command_line.flags
-            if "address" in from_environment and not flags.get("join"):  # scripts for etcd set it for their clients
-                del flags["address"]
-                new_records.append(warning("variable is ignored without --join", environment_variable="ETCD_ADDRESS"))
-            empty = empty_settings(flags, environ)
-        log_records += new_records + empty_warnings(empty)
+        flags, empty = _read_settings(command_line.flags, environ, read_file, log_records)
+        log_records += empty_warnings(empty)
         flags, new_records = rename_legacy_flags(flags)
         log_records += new_records
         values = FlagValues(flags)
@@ -94,21 +81,13 @@ def parse(
         log_records += new_records
         values = FlagValues(flags)
         if (volume := environ.get(VOLUME_VARIABLE)) and not values.text("data-dir"):
-            volume = str(Path(volume).absolute())
-            found = find_data(volume)
-            data_dir = choose_data_dir(volume, values.text("name"), found)
-            log_records.append(info("using a data directory in the volume", data_dir=data_dir))
-            if others := [other for other in found if other != data_dir]:
-                log_records.append(warning("the volume holds other data directories", data_dirs=others))
+            data_dir = _data_dir_in_volume(volume, values.text("name"), find_data, log_records)
             values = FlagValues({**flags, "data-dir": data_dir})
         config, new_records = build_config(values, log, detect_host)
         log_records += new_records
         check_empty_secret(empty, config)
-        for host in filter(is_mistyped_ip, config.join.certificate_hosts if config.join else ()):
-            log_records.append(warning("--certificate-hosts has an invalid IP address", host=host))
-        if config.join and 0 < config.join.repair_interval_s < 3600:
-            text = "--repair-interval is short, so a shared fault can make one member after another discard its data"
-            log_records.append(warning(text, interval=duration_in_words(config.join.repair_interval_s * 1e9)))
+        if config.join:
+            log_records += _join_warnings(config.join)
     except ShadowedVariable as error:
         return Exit(1, log_records=(*log_records, error.log_record), log=log)
     except CheckFailed as error:
@@ -120,6 +99,50 @@ def parse(
         log_records.append(DeferredLog(Level.FATAL, "discovery failed", {"error": str(error)}))
         return Exit(1, log_records=tuple(log_records), log=log)
     return Start(replace(config, prints_greeting=not has_url_flags), tuple(log_records))
+
+
+def _read_settings(
+    given: Mapping[str, object],
+    environ: Mapping[str, str],
+    read_file: Callable[[str], bytes],
+    log_records: list[DeferredLog],
+) -> tuple[dict[str, object], dict[str, str]]:
+    """Returns the settings, and those that are set but empty. A configuration file replaces flags and variables."""
+    if path := given.get("config-file", environ.get("ETCD_CONFIG_FILE", "")):
+        log_records.append(info("loading server configuration from file", path=path))
+        from kvorum.node.flags.config_file import read_config_file  # lazy: the YAML parser is slow to import
+
+        empty: dict[str, str] = {}
+        flags, new_records = read_config_file(str(path), read_file, empty.__setitem__)
+        log_records += new_records
+        return flags, empty
+    from_environment, new_records = read_environment(environ, given)
+    log_records += new_records
+    flags = {**from_environment, **given}
+    if "address" in from_environment and not flags.get("join"):  # scripts for etcd set it for their clients
+        del flags["address"]
+        log_records.append(warning("variable is ignored without --join", environment_variable="ETCD_ADDRESS"))
+    return flags, empty_settings(flags, environ)
+
+
+def _data_dir_in_volume(
+    volume: str, name: str, find_data: Callable[[str], Sequence[str]], log_records: list[DeferredLog]
+) -> str:
+    volume = str(Path(volume).absolute())
+    found = find_data(volume)
+    data_dir = choose_data_dir(volume, name, found)
+    log_records.append(info("using a data directory in the volume", data_dir=data_dir))
+    if others := [other for other in found if other != data_dir]:
+        log_records.append(warning("the volume holds other data directories", data_dirs=others))
+    return data_dir
+
+
+def _join_warnings(join: Join) -> Iterator[DeferredLog]:
+    for host in filter(is_mistyped_ip, join.certificate_hosts):
+        yield warning("--certificate-hosts has an invalid IP address", host=host)
+    if 0 < join.repair_interval_s < 3600:
+        text = "--repair-interval is short, so a shared fault can make one member after another discard its data"
+        yield warning(text, interval=duration_in_words(join.repair_interval_s * 1e9))
 
 
 def _suggest_command(word: str) -> str:

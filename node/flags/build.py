@@ -141,10 +141,7 @@ def build_config(
 
     compaction_mode = CompactionMode(values.text("auto-compaction-mode"))
     retention = _parse_auto_compaction(compaction_mode, values.text("auto-compaction-retention"))
-    try:
-        ciphers = openssl_ciphers(values.texts("cipher-suites"))
-    except ValueError as error:
-        raise StartFailed(str(error)) from None
+    ciphers = _read_ciphers(values)
     cert_file, key_file = values.text("cert-file"), values.text("key-file")
     auto_tls = values.switch("auto-tls") and not (cert_file or key_file)
     has_certificate = auto_tls or bool(cert_file and key_file)
@@ -171,7 +168,6 @@ def build_config(
         peer_tls = replace(peer_tls, local_host=_local_host(advertise_peers, log_records))
     advertise_clients = _advertised_urls("advertise-client-urls", advertise_clients, clients, detect_host, log_records)
     quota = values.number("quota-backend-bytes")
-    audit_path = values.text("audit-log-path")
     config = Config(
         name=name,
         data_dir=data_dir,
@@ -227,8 +223,7 @@ def build_config(
         auth_tokens=read_auth_token(values.text("auth-token"), values.number("auth-token-ttl"), log_records),
         bcrypt_cost=read_bcrypt_cost(values.number("bcrypt-cost"), log_records),
         auto_compaction=retention,
-        has_retention_flag=bool(flags.get("auto-compaction-retention"))
-        and not values.switch("prefer-cluster-retention"),
+        has_retention_flag=_has_retention_flag(values),
         initial_retention_s=_initial_retention_s(values.text("initial-retention")),
         compaction_batch_limit=values.positive("compaction-batch-limit"),
         compaction_sleep_interval_s=values.positive_s("compaction-sleep-interval"),
@@ -243,15 +238,36 @@ def build_config(
         tracing=tracing,
         feature_gates=frozenset(name for name, on in gates.items() if on),
         log=log,
-        audit=AuditSettings(audit_path, values.switch("audit-log-reads"), log.rotation) if audit_path else None,
+        audit=_build_audit(values, log),
         join=_build_join(values, advertise_peers),
         enable_auth=values.switch("enable-auth"),
     )
+    config = _with_memory_limit(config, values.text("memory-limit"))
+    return config, log_records + _config_warnings(values, config, cert_file or key_file)
+
+
+def _read_ciphers(values: FlagValues) -> tuple[str, ...]:
     try:
-        config = replace(config, memory_limit_bytes=config.memory_plan.parse_limit(values.text("memory-limit")))
+        return openssl_ciphers(values.texts("cipher-suites"))
+    except ValueError as error:
+        raise StartFailed(str(error)) from None
+
+
+def _has_retention_flag(values: FlagValues) -> bool:
+    """Returns whether the member's own retention overrides the cluster's."""
+    return bool(values.explicit.get("auto-compaction-retention")) and not values.switch("prefer-cluster-retention")
+
+
+def _build_audit(values: FlagValues, log: LogSettings) -> AuditSettings | None:
+    path = values.text("audit-log-path")
+    return AuditSettings(path, values.switch("audit-log-reads"), log.rotation) if path else None
+
+
+def _with_memory_limit(config: Config, text: str) -> Config:
+    try:
+        return replace(config, memory_limit_bytes=config.memory_plan.parse_limit(text))
     except ValueError as error:
         raise CheckFailed(str(error)) from None
-    return config, log_records + _config_warnings(values, config, cert_file or key_file)
 
 
 def _check_cluster_flags(values: FlagValues) -> None:

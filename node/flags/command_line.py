@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from kvorum.base.cli.redaction import REDACTED, without_value
 from kvorum.base.net.urls import quote
 from kvorum.node.flags.legacy import LEGACY_FLAGS
-from kvorum.node.flags.table import FLAGS, IGNORED, SECRETS
+from kvorum.node.flags.table import FLAGS, IGNORED, SECRETS, Flag
 from kvorum.node.flags.values import READERS, ValueKind, size_hint
 
 _REPEATABLE: Final = ("join", "certificate-hosts")
@@ -64,23 +64,13 @@ def read_command_line(arguments: Sequence[str], texts: dict[str, str] | None = N
         index += 1
         if argument == "--":
             break
-        body = argument[2:] if argument[1] == "-" else argument[1:]
-        if not body or body[0] in "-=":
-            raise UsageError(f"bad flag syntax: {without_value(argument)}")
-        name, equals, text = body.partition("=")
-        flag = FLAGS.get(name) or IGNORED.get(name) or LEGACY_FLAGS.get(name)
-        if flag is None:
-            if name in ("help", "h"):
-                raise HelpRequested
-            raise UsageError(f"flag provided but not defined: -{name}")
+        name, equals, text = _split_flag(argument)
+        flag = _find_flag(name)
         if flag.kind is ValueKind.IGNORED:
             ignored.append(name)
             continue
         if flag.kind is ValueKind.BOOL:
-            try:
-                flags[name] = READERS[ValueKind.BOOL](text if equals else "true")
-            except ValueError as error:
-                raise UsageError(f"invalid boolean value {quote(text)} for -{name}: {error}") from None
+            flags[name] = _read_switch(name, text if equals else "true")
             texts[name] = str(flags[name]).lower()
             continue
         if not equals:
@@ -91,10 +81,39 @@ def read_command_line(arguments: Sequence[str], texts: dict[str, str] | None = N
         if name in _REPEATABLE and text and flags.get(name):
             text = f"{texts[name]},{text}"
         texts[name] = text
-        try:
-            flags[name] = READERS[flag.kind](text)
-            if flag.choices and text not in flag.choices:
-                raise ValueError("invalid value")
-        except ValueError as error:
-            raise UsageError(f"invalid value {quote(text)} for flag -{name}: {error}{size_hint(name, text)}") from None
+        flags[name] = _read_value(flag, name, text)
     return CommandLine(flags, tuple(ignored), tuple(arguments[index:]))
+
+
+def _split_flag(argument: str) -> tuple[str, str, str]:
+    """Returns the name, the equals sign if any, and the value of an argument that starts with one or two dashes."""
+    body = argument[2:] if argument[1] == "-" else argument[1:]
+    if not body or body[0] in "-=":
+        raise UsageError(f"bad flag syntax: {without_value(argument)}")
+    return body.partition("=")
+
+
+def _find_flag(name: str) -> Flag:
+    flag = FLAGS.get(name) or IGNORED.get(name) or LEGACY_FLAGS.get(name)
+    if flag is not None:
+        return flag
+    if name in ("help", "h"):
+        raise HelpRequested
+    raise UsageError(f"flag provided but not defined: -{name}")
+
+
+def _read_switch(name: str, text: str) -> object:
+    try:
+        return READERS[ValueKind.BOOL](text)
+    except ValueError as error:
+        raise UsageError(f"invalid boolean value {quote(text)} for -{name}: {error}") from None
+
+
+def _read_value(flag: Flag, name: str, text: str) -> object:
+    try:
+        value = READERS[flag.kind](text)
+        if flag.choices and text not in flag.choices:
+            raise ValueError("invalid value")
+    except ValueError as error:
+        raise UsageError(f"invalid value {quote(text)} for flag -{name}: {error}{size_hint(name, text)}") from None
+    return value

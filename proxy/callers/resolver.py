@@ -210,21 +210,25 @@ class Callers:
                 if caller.tenant is not None and not caller.keyspace:
                     self._keep_prefix(session, head.authority, caller)
         except ApiError as error:
-            if peer is NO_PEER:
-                raise
-            # Only a new connection helps against these. The first is from the keyspace that the authority selects.
-            is_final = error.status in (CERTIFICATE_REVOKED, TOO_MANY_AUTHORITIES, OTHER_LINEAGE)
-            if is_final and not session.denied_authorities:
-                self._deny(peer, head.authority, error.status)
-                self.check_clients(session)
-            elif error.status in (NO_TENANT, AGENT_SELECTS_TENANT) and not (session.assignments or session.is_unserved):
-                session.is_unserved = True
-                self.check_clients(session)
+            if peer is not NO_PEER:
+                self._note_denial(peer, head, error)
             raise
         peer.caller = _CachedCaller(head.metadata, head.authority, self._generation, caller)
         if caller.tenant is not None:
             session.account.move_to(caller.tenant)
         return caller
+
+    def _note_denial(self, peer: Peer, head: Head, error: ApiError) -> None:
+        """Marks a connection that this error shows to be of no use to its client."""
+        session = peer.session
+        # Only a new connection helps against these. The first is from the keyspace that the authority selects.
+        is_final = error.status in (CERTIFICATE_REVOKED, TOO_MANY_AUTHORITIES, OTHER_LINEAGE)
+        if is_final and not session.denied_authorities:
+            self._deny(peer, head.authority, error.status)
+            self.check_clients(session)
+        elif error.status in (NO_TENANT, AGENT_SELECTS_TENANT) and not (session.assignments or session.is_unserved):
+            session.is_unserved = True
+            self.check_clients(session)
 
     def tenant_at(self, peer: Peer, head: Head) -> Tenant | Status | None:
         """The tenant or the error that a call would get. It assigns nothing."""

@@ -259,7 +259,7 @@ class Cluster:
         names = names if self._reads_catalog else {""}
         request = ListRequest(names=names) if names else ListRequest(known_digest=self._digest, changes_only=True)
         request.known_identities = self._identities_digest
-        page = first = await self._core.call(_LIST, request)
+        first = await self._core.call(_LIST, request)
         self.id = first.header.cluster_id
         if first.HasField("identities"):
             self.revoked = frozenset(entry.digest for entry in first.identities.revoked_certificates)
@@ -268,7 +268,20 @@ class Cluster:
             self._on_revoked()
         if not names and first.digest == self._digest:
             return
-        is_complete, names = not names, names or set(first.changed_names)
+        is_complete = not names
+        names = names or set(first.changed_names)
+        copies_by_name, last = await self._read_pages(first, names)
+        changed = self._store_copies(copies_by_name, names)
+        if is_complete:
+            # Later pages may be newer. Changes since the first could undo them without a change of the digest.
+            self._digest = first.digest if last.digest == first.digest else None
+            self.has_been_read = True
+        elif changed:
+            self._digest = None
+        self._on_change(changed)
+
+    async def _read_pages(self, page: Catalog, names: set[str]) -> tuple[dict[str, list[Copy]], Catalog]:
+        """Returns the copies in this page and all that follow it, and the last page."""
         copies_by_name: dict[str, list[Copy]] = {}
         while True:
             for entry in (item.entry for item in page.keyspaces):
@@ -278,9 +291,12 @@ class Cluster:
                 if self._serves_catalog and has_rate_limit(entry.settings):
                     self._has_rate_limits.set()
             if not (page.more and page.keyspaces):
-                break
+                return copies_by_name, page
             request = ListRequest(names=names, after_id=page.keyspaces[-1].entry.id)
             page = await self._core.call(_LIST, request)
+
+    def _store_copies(self, copies_by_name: dict[str, list[Copy]], names: set[str]) -> list[str]:
+        """Replaces the known copies of these names, or of all, and returns the names whose copies have changed."""
         changed = [
             name
             for name in names or {*copies_by_name, *self.copies}
@@ -291,9 +307,4 @@ class Cluster:
                 self.copies[name] = copies_by_name[name]
             else:
                 del self.copies[name]
-        if is_complete:
-            # Later pages may be newer. Changes since the first could undo them without a change of the digest.
-            self._digest, self.has_been_read = first.digest if page.digest == first.digest else None, True
-        elif changed:
-            self._digest = None
-        self._on_change(changed)
+        return changed

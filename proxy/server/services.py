@@ -11,6 +11,7 @@ import socket
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from kvorum.base.protocol.methods import AUTHENTICATE, LEASE_GRANT, LEASE_REVOKE
 from kvorum.base.telemetry.log import MUTED, Logger
@@ -46,6 +47,10 @@ from kvorum.proxy.tenants.tokens import Tokens
 from kvorum.server.clients.denials import DenialLog
 from kvorum.server.clients.renewals import note_grant
 from kvorum.server.clients.scan import ClientScanner
+
+if TYPE_CHECKING:
+    from kvorum.proxy.callers.audit import ProxyAuditor
+    from kvorum.server.audit.log import AuditLog
 
 
 class Services:
@@ -139,31 +144,36 @@ class Services:
                 self.reload, self.reload_error = tenancy.reload, lambda: tenancy.reload_error
             self._metric_sources.append(tenancy.metrics)
 
-        if config.has_credentials:
-            self.unary[AUTHENTICATE] = partial(_note_login, self.unary[AUTHENTICATE])
-            self.unary[LEASE_GRANT] = partial(_note_grant, self.unary[LEASE_GRANT])
         if self.leasing is not None:
             self._metric_sources.append(self.leasing.metrics)
             self.leasing.start()
-        self._audit_log = auditor = None
-        if config.audit is not None:
-            from kvorum.proxy.callers.audit import ProxyAuditor
-            from kvorum.server.audit.log import open_audit_log  # these are loaded only with the flag
-
-            self._audit_log = open_audit_log(config.audit, "proxy", socket.gethostname(), logger)
-            auditor = ProxyAuditor(
-                self._audit_log,
-                self.callers,
-                tokens,
-                read_credential(config.upstream_tls.cert_file).name if config.has_credentials else "",
-            )
-            self.unary, self.streams = auditor.wrap_unary(self.unary), auditor.wrap_streams(self.streams)
-            self._metric_sources.append(self._audit_log.metrics)
-        self.denials = DenialLog(logger, loop.time, auditor)
+        if config.has_credentials:
+            self.unary[AUTHENTICATE] = partial(_note_login, self.unary[AUTHENTICATE])
+            self.unary[LEASE_GRANT] = partial(_note_grant, self.unary[LEASE_GRANT])
+        self._audit_log: AuditLog | None = None
+        self.denials = DenialLog(logger, loop.time, self._add_auditing(tokens))
         if config.log_calls:
-            log = CallLog(logger, loop.time)
-            self.unary = {path: partial(log.unary, handler) for path, handler in self.unary.items()}
-            self.streams = {path: partial(log.stream, opener) for path, opener in self.streams.items()}
+            self._add_call_log(CallLog(logger, loop.time))
+
+    def _add_auditing(self, tokens: Tokens) -> ProxyAuditor | None:
+        """Opens the audit log, if one is configured, and makes every handler write to it."""
+        config = self._worker.config
+        if config.audit is None:
+            return None
+        from kvorum.proxy.callers.audit import ProxyAuditor
+        from kvorum.server.audit.log import open_audit_log  # these are loaded only with the flag
+
+        self._audit_log = open_audit_log(config.audit, "proxy", socket.gethostname(), self._logger)
+        own_name = read_credential(config.upstream_tls.cert_file).name if config.has_credentials else ""
+        auditor = ProxyAuditor(self._audit_log, self.callers, tokens, own_name)
+        self.unary = auditor.wrap_unary(self.unary)
+        self.streams = auditor.wrap_streams(self.streams)
+        self._metric_sources.append(self._audit_log.metrics)
+        return auditor
+
+    def _add_call_log(self, log: CallLog) -> None:
+        self.unary = {path: partial(log.unary, handler) for path, handler in self.unary.items()}
+        self.streams = {path: partial(log.stream, opener) for path, opener in self.streams.items()}
 
     async def deregister(self) -> None:
         """Stop advertising this proxy, which keeps serving."""

@@ -315,7 +315,11 @@ class UpstreamWatchStream(PieceReceiver):
                 watch.group.on_events(reply)
             elif watch is not None and watch.cohort is not None:
                 watch.group.on_behind_events(watch.cohort, reply)
-        elif reply.created:
+        else:
+            self._on_reply_without_events(watch, reply, message)
+
+    def _on_reply_without_events(self, watch: UpstreamWatch | None, reply: WatchResponse, message: bytes) -> None:
+        if reply.created:
             if watch is not None:
                 watch.on_created(WatchExtension.FromString(message))
             self._on_created(watch, reply)

@@ -122,7 +122,18 @@ def candidates(root: Command, words: Sequence[str]) -> list[tuple[str, str]]:
         path, remaining = find_command(root, [word for word in before if word != "="])
     except UnknownCommand:
         return []
-    flags = {f"--{flag.name}": flag for flag in flags_of(path)}
+    if (completions := _flag_candidates(flags_of(path), before, last)) is not None:
+        return completions
+    if path[-1].commands:
+        return _with_prefix(
+            last, ((subcommand.name, subcommand.help) for subcommand in path[-1].commands if not subcommand.hidden)
+        )
+    return _with_prefix(last, ((word, "") for word in _positional_choices(path, remaining)))
+
+
+def _flag_candidates(known: Iterable[Flag], before: Sequence[str], last: str) -> list[tuple[str, str]] | None:
+    """Returns the completions of a flag's name or value, or None if the last word is neither."""
+    flags = {f"--{flag.name}": flag for flag in known}
     flags |= {f"-{flag.short}": flag for flag in flags.values() if flag.short}
     if len(before) > 1 and before[-1] == "=":
         return _flag_values(flags.get(before[-2]), last)
@@ -134,11 +145,7 @@ def candidates(root: Command, words: Sequence[str]) -> list[tuple[str, str]]:
         return _flag_values(previous, last)
     if last.startswith("-"):
         return _with_prefix(last, ((name, flag.help) for name, flag in flags.items() if name.startswith("--")))
-    if path[-1].commands:
-        return _with_prefix(
-            last, ((subcommand.name, subcommand.help) for subcommand in path[-1].commands if not subcommand.hidden)
-        )
-    return _with_prefix(last, ((word, "") for word in _positional_choices(path, remaining)))
+    return None
 
 
 def _positional_choices(path: Sequence[Command], before: Sequence[str]) -> list[str]:

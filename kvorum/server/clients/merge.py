@@ -83,10 +83,7 @@ def merge(query: ClientQuery, by_member: Mapping[str, ClientList | str]) -> dict
     errors = _server_errors(by_member, fronts, workers)
     matches = sum(process.matches for process in processes)
     if query.only_old_ca and not all(client.has_old_ca for client in clients):
-        earlier = {client.server for client in clients if not client.has_old_ca}
-        errors += [(f"server {name}", "its release does not report its clients' CAs") for name in sorted(earlier)]
-        clients = [client for client in clients if client.has_old_ca]
-        matches = sum(process.matches for process in processes if process.name not in earlier)
+        clients, matches = _without_unfiltered_servers(clients, processes, errors)
     errors += [("proxy {name} at {address}".format(**one), one["detail"]) for one in proxies if one["detail"]]
     return {
         "clients": [_client_json(client, query.details) for client in clients[: query.limit]],
@@ -95,6 +92,17 @@ def merge(query: ClientQuery, by_member: Mapping[str, ClientList | str]) -> dict
         "proxies": proxies,
         "unreachable": [{"server": server, "error": error} for server, error in dict(errors).items()],
     }
+
+
+def _without_unfiltered_servers(
+    clients: list[ClientInfo], processes: list[ServerProcess], errors: list[tuple[str, str]]
+) -> tuple[list[ClientInfo], int]:
+    """Returns the clients with an old CA and the number of matches, and adds an error for each server that has ignored
+    that filter."""
+    unfiltered = {client.server for client in clients if not client.has_old_ca}
+    errors += [(f"server {name}", "its release does not report its clients' CAs") for name in sorted(unfiltered)]
+    matches = sum(process.matches for process in processes if process.name not in unfiltered)
+    return [client for client in clients if client.has_old_ca], matches
 
 
 def _server_errors(

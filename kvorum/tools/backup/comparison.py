@@ -62,13 +62,35 @@ class Sample(NamedTuple):
     """The lineages of the snapshot's named keyspaces. Those of the last poll may predate a wipe."""
 
 
+class _Differences(NamedTuple):
+    missing: dict[bytes, tuple[int, int, int]]
+    """The creation revision, version and lease of each key of the moment that the snapshot does not account for."""
+    foreign: set[bytes]
+    """The keys whose version at the moment's revision is only in the snapshot."""
+    updated: dict[bytes, tuple[int, range]]
+    """The creation revision of each key that has changed since the moment, and the versions that it may have had."""
+
+
 def compare_keys(file: SnapshotFile, moment: Moment) -> Continuity:
     """Compares the snapshot with the moment's live keys. Only the keys that differ are held in memory."""
+    missing, foreign, updated = _find_differences(file, moment)
+    if foreign or (missing and file.compact_revision <= moment.revision):
+        return Continuity.LOST
+    if updated and file.compact_revision > moment.revision + 1 and not _has_earlier_versions(moment, updated):
+        return Continuity.LOST
+    if not all(lease for _, _, lease in missing.values()):
+        return Continuity.UNKNOWN
+    return Continuity.ADVANCED if missing or file.compact_revision > moment.revision + 1 else Continuity.INTACT
+
+
+def _find_differences(file: SnapshotFile, moment: Moment) -> _Differences:
     missing: dict[bytes, tuple[int, int, int]] = {}
     foreign: set[bytes] = set()
     updated: dict[bytes, tuple[int, range]] = {}
     for (row, data), is_in_source, is_in_backup in _join(file.history(lambda _bytes: None), moment.history.live_rows()):
-        kv, revision, is_deletion = KeyValue.FromString(data), int.from_bytes(row[:8]), len(row) > MARK_BYTES
+        kv = KeyValue.FromString(data)
+        revision = int.from_bytes(row[:8])
+        is_deletion = len(row) > MARK_BYTES
         if not is_in_source:
             missing[kv.key] = kv.create_revision, kv.version, kv.lease
         elif revision <= moment.revision and not is_in_backup and not is_deletion:
@@ -82,13 +104,7 @@ def compare_keys(file: SnapshotFile, moment: Moment) -> Continuity:
                 created, version, _ = missing[kv.key]
                 if is_deletion or (kv.create_revision == created and kv.version > version):
                     del missing[kv.key]
-    if foreign or (missing and file.compact_revision <= moment.revision):
-        return Continuity.LOST
-    if updated and file.compact_revision > moment.revision + 1 and not _has_earlier_versions(moment, updated):
-        return Continuity.LOST
-    if not all(lease for _, _, lease in missing.values()):
-        return Continuity.UNKNOWN
-    return Continuity.ADVANCED if missing or file.compact_revision > moment.revision + 1 else Continuity.INTACT
+    return _Differences(missing, foreign, updated)
 
 
 def _has_earlier_versions(moment: Moment, updated: dict[bytes, tuple[int, range]]) -> bool:

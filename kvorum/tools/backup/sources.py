@@ -154,9 +154,7 @@ def choose(copies: Sequence[Copy], timeline: Timeline | None, is_outside_endpoin
     """
     serving = [copy for copy in copies if copy.is_serving]
     if timeline is None:
-        lineages = [copy.description.entry.lineage for copy in serving[:1]]
-        related = [copy for copy in serving if copy.description.entry.lineage in lineages]
-        return max(related, key=lambda copy: copy.description.entry.epoch, default=None)
+        return _newest_of_first_lineage(serving)
 
     def is_home(copy: Copy) -> bool:
         return copy.cluster.id == timeline.cluster_ids[-1]
@@ -178,6 +176,14 @@ def choose(copies: Sequence[Copy], timeline: Timeline | None, is_outside_endpoin
         if is_replacement and not copy.continues(timeline):
             return copy
     return None
+
+
+def _newest_of_first_lineage(serving: Sequence[Copy]) -> Copy | None:
+    if not serving:
+        return None
+    lineage = serving[0].description.entry.lineage
+    related = [copy for copy in serving if copy.description.entry.lineage == lineage]
+    return max(related, key=lambda copy: copy.description.entry.epoch)
 
 
 async def _reject_proxy(connection: Connection, endpoint: str) -> None:

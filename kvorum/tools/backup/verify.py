@@ -10,7 +10,7 @@ running backup has pruned meanwhile is no problem. Nothing is repaired or delete
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -101,13 +101,18 @@ async def verify(backup: Backup, names: Sequence[str], directory: Path | None) -
             }
             await _verify_base(backup, base, contents, list(candidates.values()), later, directory)
         except Damage as error:
-            # A running writer may have pruned the object since the backup was opened.
-            latest = await Backup.open(backup.objects) if isinstance(error, MissingObject) else backup
-            retained = {one.id for one in latest.index.timelines if one.first_base <= base.number}
-            for verdict in candidates.values():
-                if verdict.timeline.id in retained and str(error) not in verdict.problems:
-                    verdict.problems.append(str(error))
+            await _record_damage(backup, base, error, candidates.values())
     return list(verdicts.values())
+
+
+async def _record_damage(backup: Backup, base: Base, error: Damage, verdicts: Iterable[Verdict]) -> None:
+    """Adds the error to the verdicts of those timelines that still need the base."""
+    # A running writer may have pruned the object since the backup was opened.
+    latest = await Backup.open(backup.objects) if isinstance(error, MissingObject) else backup
+    retained = {one.id for one in latest.index.timelines if one.first_base <= base.number}
+    for verdict in verdicts:
+        if verdict.timeline.id in retained and str(error) not in verdict.problems:
+            verdict.problems.append(str(error))
 
 
 async def _verify_base(

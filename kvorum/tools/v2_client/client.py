@@ -202,20 +202,8 @@ class Client:
         body, headers, settings = request.body, dict(self._headers), self.settings
         if body is not None:
             headers["Content-Type"] = "application/" + ("json" if request.form is None else "x-www-form-urlencoded")
-        if settings.trace is not None:  # without JSON bodies, which hold passwords
-            data = f" -d {quoted(body)}" if body and request.form else ""
-            settings.trace(f"cURL Command: curl -X {request.method} {endpoint.url}{request.target}{data}")
-        try:
-            connection, sock = self._connection = self._connection or self._connect(
-                endpoint, _remaining_s(deadline, settings.connect_timeout_s)
-            )
-        except ssl.SSLError as error:
-            raise _AttemptFailed(_tls_error(endpoint, error), was_sent=False, was_rejected=True) from None
-        except (OSError, UnicodeError, http.client.InvalidURL) as error:
-            text = format_os_error(error) if isinstance(error, OSError) else str(error)
-            step = "connect: " if isinstance(error, ConnectionRefusedError) else ""
-            network = "dial " if endpoint.address.startswith("unix:") else "dial tcp "
-            raise _AttemptFailed(f"{network}{endpoint.address}: {step}{text}", was_sent=False) from None
+        self._trace(endpoint, request)
+        connection, sock = self._ensure_connection(endpoint, deadline)
         is_waiting = is_reusable = False
         try:
             has_no_timeout = on_waiting and len(self.endpoints) == 1
@@ -235,18 +223,30 @@ class Client:
         except (OSError, ValueError, http.client.HTTPException) as error:
             if is_waiting:
                 return Response(200, b"")
-            if isinstance(error, ssl.SSLError):
-                raise _AttemptFailed(_tls_error(endpoint, error), was_sent=True, was_rejected=True) from None
-            if isinstance(error, TimeoutError):
-                raise _AttemptFailed(
-                    f"client: endpoint {endpoint.url} exceeded header timeout", was_sent=True
-                ) from None
-            raise _AttemptFailed(
-                f"{endpoint.url}: {format_os_error(error) if isinstance(error, OSError) else error!s}", was_sent=True
-            ) from None
+            raise _failure_after_sending(endpoint, error) from None
         finally:
             if not is_reusable:
                 self.close()
+
+    def _trace(self, endpoint: Endpoint, request: Request) -> None:
+        """Prints the request for --debug, without a JSON body, which may hold a password."""
+        if self.settings.trace is not None:
+            data = f" -d {quoted(request.body)}" if request.body and request.form else ""
+            self.settings.trace(f"cURL Command: curl -X {request.method} {endpoint.url}{request.target}{data}")
+
+    def _ensure_connection(self, endpoint: Endpoint, deadline: float | None) -> tuple[Connection, socket.socket]:
+        """Returns the open connection, or a new one. Raises _AttemptFailed."""
+        try:
+            if self._connection is None:
+                self._connection = self._connect(endpoint, _remaining_s(deadline, self.settings.connect_timeout_s))
+        except ssl.SSLError as error:
+            raise _AttemptFailed(_tls_error(endpoint, error), was_sent=False, was_rejected=True) from None
+        except (OSError, UnicodeError, http.client.InvalidURL) as error:
+            text = format_os_error(error) if isinstance(error, OSError) else str(error)
+            step = "connect: " if isinstance(error, ConnectionRefusedError) else ""
+            network = "dial " if endpoint.address.startswith("unix:") else "dial tcp "
+            raise _AttemptFailed(f"{network}{endpoint.address}: {step}{text}", was_sent=False) from None
+        return self._connection
 
     def _read_body(
         self, response: http.client.HTTPResponse, sock: socket.socket, deadline: float | None, idle_s: float | None
@@ -307,6 +307,15 @@ def _tls_error(endpoint: Endpoint, error: ssl.SSLError) -> str:
         return f"{endpoint.url}: tls: certificate verify failed: {error.verify_message}"
     text = (getattr(error, "reason", None) or str(error)).lower().replace("_", " ")
     return f"{endpoint.url}: tls: {with_advice(text)}"
+
+
+def _failure_after_sending(endpoint: Endpoint, error: Exception) -> _AttemptFailed:
+    if isinstance(error, ssl.SSLError):
+        return _AttemptFailed(_tls_error(endpoint, error), was_sent=True, was_rejected=True)
+    if isinstance(error, TimeoutError):
+        return _AttemptFailed(f"client: endpoint {endpoint.url} exceeded header timeout", was_sent=True)
+    text = format_os_error(error) if isinstance(error, OSError) else str(error)
+    return _AttemptFailed(f"{endpoint.url}: {text}", was_sent=True)
 
 
 def _server_error(endpoint: Endpoint, response: Response) -> str:

@@ -255,7 +255,7 @@ class SlicedReads:
         self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None, revision: int
     ) -> Generator[bool, None, None]:
         """`revision` was the store's when the read was queued, so a shared list that is as recent is linearizable."""
-        front, sequence, op, body, arrived_at, _, flags, keyspace, _ = request
+        front, sequence, op, body, arrived_at, _, _, keyspace, _ = request
         shared_as = body if op == Op.RANGE else EventsKey(body) if op == Op.REVISION_EVENTS else None
         key = None if shared_as is None else (keyspace.store, shared_as)
         while (must_wait := not self._outbox.has_credit(front)) or self.lists.is_awaited(key, revision):
@@ -282,6 +282,11 @@ class SlicedReads:
             self._cancellable.pop((front, sequence), None)
         if histogram is not None:
             histogram.observe(self._now() - started)
+        self._send_reply(request, pieces, started)
+
+    def _send_reply(self, request: ReadRequest, pieces: list[bytes], started: float) -> None:
+        """Sends a reply by reference, in one frame or in pieces, or defers it, depending on its size."""
+        front, sequence, op, body, arrived_at, _, flags, keyspace, _ = request
         size_bytes = sum(map(len, pieces))
         if References in map(type, pieces) and held_bytes(pieces) <= LARGE_REPLY_BYTES:
             completed = CompletedRead(op, body, pieces[-1], size_bytes=size_bytes)

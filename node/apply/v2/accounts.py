@@ -164,19 +164,7 @@ class Accounts:
     def _put_user(self, name: str, update: Json) -> tuple[int, Json]:
         status = 200
         if update["grant"] or update["revoke"] or (name in self._users and not update["roles"]):
-            old = self._require_user(name)
-            roles = set(old["roles"] or ())
-            for role in update["grant"] or ():
-                if role in roles:
-                    raise _error(409, f"Granting duplicate role {role} for user {name}")
-                roles.add(role)
-            for role in update["revoke"] or ():
-                if role not in roles:
-                    raise _error(409, f"Revoking ungranted role {role} for user {name}")
-                roles.remove(role)
-            user = {"password": update["password"] or old["password"], "roles": sorted(roles)}
-            if user == old:
-                raise _error(400, "User not updated. Use grant/revoke/password to update the user.")
+            user = self._updated_user(name, update)
         elif not update["password"]:
             raise _error(400, f"Cannot create user {name} with an empty password")
         elif name in self._users:
@@ -188,6 +176,23 @@ class Accounts:
             user["roles"] = [*(user["roles"] or ()), ROOT]
         self._store(USERS, name, user)
         return status, {"user": name, "roles": user["roles"]}
+
+    def _updated_user(self, name: str, update: Json) -> Json:
+        """Returns an existing user with the update's password and changes of roles. Raises if nothing changes."""
+        old = self._require_user(name)
+        roles = set(old["roles"] or ())
+        for role in update["grant"] or ():
+            if role in roles:
+                raise _error(409, f"Granting duplicate role {role} for user {name}")
+            roles.add(role)
+        for role in update["revoke"] or ():
+            if role not in roles:
+                raise _error(409, f"Revoking ungranted role {role} for user {name}")
+            roles.remove(role)
+        user = {"password": update["password"] or old["password"], "roles": sorted(roles)}
+        if user == old:
+            raise _error(400, "User not updated. Use grant/revoke/password to update the user.")
+        return user
 
     def _put_role(self, name: str, update: Json) -> tuple[int, Json]:
         if update["grant"] is None and update["revoke"] is None:

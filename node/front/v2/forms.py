@@ -101,14 +101,10 @@ def _parse_options(method: str, path: bytes, flags: int, form: Form, now_ns: int
     if b"prevValue" in form and not previous:
         raise KeysError(v2.EMPTY_PREVIOUS_VALUE, '"prevValue" cannot be empty')
     no_value = parse_bool(form, b"noValueOnSuccess")
-    deadline_ns = 0
-    if form.get(b"ttl"):
-        deadline_ns = min(now_ns + parse_number(form, b"ttl", v2.INVALID_TTL) * v2.SECOND_NS, v2.MAX_DEADLINE_NS)
+    deadline_ns = _parse_deadline_ns(form, now_ns)
     exists, refresh = (parse_bool(form, name, quote="") for name in (b"prevExist", b"refresh"))
-    if refresh and value:
-        raise KeysError(v2.REFRESH_WITH_VALUE, "A value was provided on a refresh")
-    if refresh and not deadline_ns:
-        raise KeysError(v2.REFRESH_WITHOUT_TTL, "No TTL value set")
+    if refresh:
+        _check_refresh(value, deadline_ns)
 
     for flag, is_set in ((v2.RECURSIVE, recursive), (v2.DIR, is_dir), (v2.REFRESH, refresh), (v2.NO_VALUE, no_value)):
         flags |= flag if is_set else 0
@@ -117,6 +113,20 @@ def _parse_options(method: str, path: bytes, flags: int, form: Form, now_ns: int
     action = _select_action(method, exists, bool(previous or previous_index))
     request = Request(action, path, flags, now_ns, deadline_ns, previous_index, previous, value)
     return request, QUORUM if quorum and method == "GET" else 0
+
+
+def _parse_deadline_ns(form: Form, now_ns: int) -> int:
+    """Returns the time at which the node expires, or 0 without a TTL."""
+    if not form.get(b"ttl"):
+        return 0
+    return min(now_ns + parse_number(form, b"ttl", v2.INVALID_TTL) * v2.SECOND_NS, v2.MAX_DEADLINE_NS)
+
+
+def _check_refresh(value: bytes, deadline_ns: int) -> None:
+    if value:
+        raise KeysError(v2.REFRESH_WITH_VALUE, "A value was provided on a refresh")
+    if not deadline_ns:
+        raise KeysError(v2.REFRESH_WITHOUT_TTL, "No TTL value set")
 
 
 def _select_action(method: str, exists: bool | None, is_conditional: bool) -> Action:

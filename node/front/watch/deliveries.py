@@ -290,27 +290,32 @@ class Deliveries:
                 self.delivered_revision = current
                 body = self._join_parts(data[offset + 8 + 8 * count : end])
                 self._on_past_events(item, _Slice(handles, events, revision, current), body)
-            elif item == WatchDelivery.PART:
-                self._parts.append(data[offset:end])
-            elif item == WatchDelivery.OVERSIZED:
-                self._on_oversized(struct.unpack_from(f"<{count + 1}Q", data, offset), revision)
-            elif item == WatchDelivery.BEHIND:
-                self._on_behind(struct.unpack_from(f"<{count}Q", data, offset), revision)
-            elif item == WatchDelivery.PROBE:
-                self._on_probe(int.from_bytes(data[offset:end], "little"), revision)
-            elif item == WatchDelivery.LOSSES:
-                self.access.on_losses(*decode_losses(data[offset:end]))
-            elif item == WatchDelivery.FAILED:
-                registration = self._registrations.get(int.from_bytes(data[offset : offset + 8], "little"))
-                if registration is not None:  # the client resumes all its watches, at another member if it has one
-                    registration.stream.end(Code.UNAVAILABLE, data[offset + 8 : end].decode())
             else:
-                assert item == WatchDelivery.COMPACTED, f"watch delivered an item {item}"
-                handle = int.from_bytes(data[offset:end], "little")
-                registration = self._registrations.pop(handle, None)
-                if registration is not None:
-                    registration.stream.on_compacted(registration, revision)
+                self._on_rare_item(item, count, revision, data[offset:end])
             offset = end
+
+    def _on_rare_item(self, item: int, count: int, revision: int, body: bytes) -> None:
+        """Handles the items that `_on_items` leaves out of its loop."""
+        if item == WatchDelivery.PART:
+            self._parts.append(body)
+        elif item == WatchDelivery.OVERSIZED:
+            self._on_oversized(struct.unpack_from(f"<{count + 1}Q", body), revision)
+        elif item == WatchDelivery.BEHIND:
+            self._on_behind(struct.unpack_from(f"<{count}Q", body), revision)
+        elif item == WatchDelivery.PROBE:
+            self._on_probe(int.from_bytes(body, "little"), revision)
+        elif item == WatchDelivery.LOSSES:
+            self.access.on_losses(*decode_losses(body))
+        elif item == WatchDelivery.FAILED:
+            registration = self._registrations.get(int.from_bytes(body[:8], "little"))
+            if registration is not None:  # the client resumes all its watches, at another member if it has one
+                registration.stream.end(Code.UNAVAILABLE, body[8:].decode())
+        else:
+            assert item == WatchDelivery.COMPACTED, f"watch delivered an item {item}"
+            handle = int.from_bytes(body, "little")
+            registration = self._registrations.pop(handle, None)
+            if registration is not None:
+                registration.stream.on_compacted(registration, revision)
 
     def _on_events(
         self, data: bytes, offset: int, end: int, count: int, event_count: int, revision: int, is_only_item: bool

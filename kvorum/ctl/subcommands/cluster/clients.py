@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from kvorum import AsyncClient, EtcdError
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed, Invocation
+from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.tables import format_size, format_table
 from kvorum.base.cli.terminal import format_columns
 from kvorum.base.escapes import escape
@@ -107,14 +108,24 @@ def _query_from_flags(session: Session) -> ClientQuery:
     for flag, field in (("name", "user"), ("address", "address"), ("server", "server")):
         if flag in flags.changed:
             setattr(query, field, _text(f"--{flag}", flags[flag]))
-    if empty := [flag for flag in ("watching", "lease", "lock") if flag in flags.changed and not flags[flag]]:
-        raise CommandFailed(f"--{empty[0]} must not be empty", EXIT_BAD_ARGUMENTS)
-    if flags["lease"] and flags["lock"]:
-        raise CommandFailed("--lease and --lock cannot be used together", EXIT_BAD_ARGUMENTS)
+    _check_key_and_lease_filters(flags)
     if flags["watching"]:
         query.watched_key = argument_bytes(flags["watching"])
     if flags["watching"] or flags["lease"] or flags["lock"]:  # each keyspace has its own keys and leases
         query.keyspace = session.keyspace or ""
+    _parse_lease_and_expiry(flags, query)
+    return query
+
+
+def _check_key_and_lease_filters(flags: ParsedFlags) -> None:
+    if empty := [flag for flag in ("watching", "lease", "lock") if flag in flags.changed and not flags[flag]]:
+        raise CommandFailed(f"--{empty[0]} must not be empty", EXIT_BAD_ARGUMENTS)
+    if flags["lease"] and flags["lock"]:
+        raise CommandFailed("--lease and --lock cannot be used together", EXIT_BAD_ARGUMENTS)
+
+
+def _parse_lease_and_expiry(flags: ParsedFlags, query: ClientQuery) -> None:
+    """Adds --lease and --expires-within to the query. The latter also changes the default order."""
     try:
         if flags["lease"]:
             query.lease = int(flags["lease"], 16)
@@ -126,7 +137,6 @@ def _query_from_flags(session: Session) -> ClientQuery:
         raise CommandFailed(text, EXIT_BAD_ARGUMENTS) from None
     if flags["lease"] and not query.lease:
         raise CommandFailed("--lease must not be 0", EXIT_BAD_ARGUMENTS)
-    return query
 
 
 async def query_clients(session: Session, query: ClientQuery, lock: str = "") -> dict[str, Any]:

@@ -46,13 +46,14 @@ async def warn_of_unknown_names(
     context: OperatorContext, names: Sequence[str], clients: Sequence[ClientInfo], entries: Sequence[CatalogEntry]
 ) -> None:
     """A matching pattern does not make a name known, because most typing errors match it too."""
-    selected, connected = context.session.keyspace or "", {(client.user, client.keyspace) for client in clients}
+    selected = context.session.keyspace or ""
+    connected = {(client.user, client.keyspace) for client in clients}
+    connected_users = {client.user for client in clients}
     found: dict[str, list[str]] = {name: [] for name in names if (name, selected) not in connected}
     for entry in sorted([CatalogEntry(), *entries], key=lambda entry: entry.name != selected):
         if not found:
             return
         keyspace = context.keyspaces.open(entry) if entry.name else OperatorClient(context.keyspaces.connection)
-        place = f"{keyspace_label(entry.name)} ({f'--keyspace={entry.name}' if entry.name else 'no --keyspace'})"
         try:
             users = {user.name.decode(errors="replace") for user in (await keyspace.users()).users}
         except ReplicationError as error:
@@ -60,16 +61,29 @@ async def warn_of_unknown_names(
             break
         for name in list(found):
             is_listed = name in users or name in entry.settings.common_names
-            if is_listed and entry.name == selected and all(client.user != name for client in clients):
+            if is_listed and entry.name == selected and name not in connected_users:
                 del found[name]
             elif (name, entry.name) in connected:
-                found[name].insert(0, f"is connected to {place}")
-            elif is_listed:
-                found[name].append(f"is a user or identity of {place}")
-            elif patterns := [user for user in users if user.endswith("*") and name.startswith(user[:-1])]:
-                found[name].append(f"matches the pattern {quoted(max(patterns, key=len))} in {place}")
+                found[name].insert(0, f"is connected to {_label_with_flag(entry)}")
+            elif relation := _relation_to(entry, users, name, is_listed=is_listed):
+                found[name].append(relation)
     for name, places in found.items():
         context.host.log(
             f"Warning: found no client named {quoted(name)} in {keyspace_label(selected)}, so check the spelling and "
             f"--keyspace. The name {', and '.join(places[:MAX_LISTED]) or 'is not known in any keyspace'}."
         )
+
+
+def _label_with_flag(entry: CatalogEntry) -> str:
+    """Returns the keyspace's label, with the flag that selects it."""
+    flag = f"--keyspace={entry.name}" if entry.name else "no --keyspace"
+    return f"{keyspace_label(entry.name)} ({flag})"
+
+
+def _relation_to(entry: CatalogEntry, users: set[str], name: str, *, is_listed: bool) -> str:
+    """Describes how the keyspace with these users knows the name. Returns "" if it does not."""
+    if is_listed:
+        return f"is a user or identity of {_label_with_flag(entry)}"
+    if patterns := [user for user in users if user.endswith("*") and name.startswith(user[:-1])]:
+        return f"matches the pattern {quoted(max(patterns, key=len))} in {_label_with_flag(entry)}"
+    return ""

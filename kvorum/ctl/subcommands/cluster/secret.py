@@ -67,15 +67,7 @@ def create(invocation: Invocation) -> None:
 def issue(invocation: Invocation) -> None:
     flags = invocation.flags
     is_list = "names-file" in flags.changed or len(flags.arguments) > 2
-    if not (is_list and flags.arguments):
-        invocation.require_arguments(2, "secret issue needs two arguments: FILE NAME, or FILE and --names-file")
-    path, names, hosts = Path(flags.arguments[0]), _names(flags), tuple(dict.fromkeys(flags["host"]))
-    for name in names:
-        _check_request(name, hosts, flags["out"])
-    _check_kind(flags, hosts)
-    if is_list and hosts:
-        raise CommandFailed("--host is for one proxy, so it takes one NAME", EXIT_BAD_ARGUMENTS)
-    reject_keyspace(flags, "only --tenant confines a certificate to a keyspace")
+    path, names, hosts = _read_issue_arguments(invocation, is_list=is_list)
     validity_s, spread_s = _validity_and_spread_s(flags)
     _print_warnings(flags, names)
     endpoints = flags["endpoints"] if "endpoints" in flags.changed else ()
@@ -113,6 +105,23 @@ def issue(invocation: Invocation) -> None:
         _report_certificate(files, flags, until, copies)
     if not endpoints:
         _print_endpoint_advice(flags)
+
+
+def _read_issue_arguments(invocation: Invocation, *, is_list: bool) -> tuple[Path, list[str], tuple[str, ...]]:
+    """Validates the request, and returns the secret's file, the names and the hosts."""
+    flags = invocation.flags
+    if not (is_list and flags.arguments):
+        invocation.require_arguments(2, "secret issue needs two arguments: FILE NAME, or FILE and --names-file")
+    path = Path(flags.arguments[0])
+    names = _names(flags)
+    hosts = tuple(dict.fromkeys(flags["host"]))
+    for name in names:
+        _check_request(name, hosts, flags["out"])
+    _check_kind(flags, hosts)
+    if is_list and hosts:
+        raise CommandFailed("--host is for one proxy, so it takes one NAME", EXIT_BAD_ARGUMENTS)
+    reject_keyspace(flags, "only --tenant confines a certificate to a keyspace")
+    return path, names, hosts
 
 
 def _validity_and_spread_s(flags: ParsedFlags) -> tuple[float, float]:

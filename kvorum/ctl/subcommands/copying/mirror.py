@@ -501,23 +501,12 @@ def make(invocation: Invocation) -> int:
 
 async def _make(session: Session, destination: str, options: MirrorOptions) -> int:
     flags = session.flags
-    secured = flags["dest-cert"] or flags["dest-cacert"] or not flags["dest-insecure-transport"]
-    tls = Tls(flags["dest-cacert"], flags["dest-cert"], flags["dest-key"], verify=True) if secured else None
-    user = parse_user(flags["dest-user"], flags["dest-password"], "Destination Password: ")
-    keyspace = {"keyspace": flags["dest-keyspace"]} if "dest-keyspace" in flags.changed else {}
+    destination_kwargs = _destination_kwargs(session, destination)
     async with (
         create_client(AsyncClient, session.client_kwargs) as source,
-        create_client(
-            AsyncClient, client_kwargs((destination,), tls, user, session.timeout_s, session.limits, "dest-") | keyspace
-        ) as target,
+        create_client(AsyncClient, destination_kwargs) as target,
     ):
-        for client, prefix in ((source, ""), (target, "dest-")):
-            if problem := await _connection_problem(client, session.login_timeout_s or None):
-                text = f"{'destination' if prefix else 'source'}: {problem}"
-                if options.once:
-                    raise CommandFailed(text, EXIT_NO_LOGIN, tls_hint(problem, prefix))
-                print(f"Waiting for the {text}. {tls_hint(problem, prefix)}".rstrip(), file=sys.stderr, flush=True)
-            await (_log_in_to_destination(session, client) if prefix else session.log_in(client))
+        await _connect_both(session, source, target, options)
         print(_OMITTED + ("" if options.leases else _NO_LEASES), file=sys.stderr, flush=True)
         if (options.once or options.prune) and not await source.count(prefix=options.mapping.prefix):
             effect = "--prune deletes all keys under the destination's prefix" if options.prune else "nothing is copied"
@@ -537,15 +526,39 @@ async def _make(session: Session, destination: str, options: MirrorOptions) -> i
             report_task.cancel()
             mirror.progress.close()
         if mismatch_count:
-            lines = [f"{mismatch_count} keys of the mirror differ from the source at revision {mirror.revision}"]
-            lines += [f"  {mismatch}" for mismatch in mirror.mismatches]
-            if mismatch_count > MAX_LISTED_KEYS:
-                lines.append(f"  and {mismatch_count - MAX_LISTED_KEYS} more")
-            if options.mapping.can_prune and not options.prune:
-                lines.append("--prune deletes the keys that are not in the source")
-            raise CommandFailed("\n".join(lines))
+            raise CommandFailed(_describe_mismatches(mirror, mismatch_count, options))
         session.write(f"The mirror is the same as the source at revision {mirror.revision}\n")
         return 0
+
+
+def _destination_kwargs(session: Session, destination: str) -> dict[str, Any]:
+    flags = session.flags
+    secured = flags["dest-cert"] or flags["dest-cacert"] or not flags["dest-insecure-transport"]
+    tls = Tls(flags["dest-cacert"], flags["dest-cert"], flags["dest-key"], verify=True) if secured else None
+    user = parse_user(flags["dest-user"], flags["dest-password"], "Destination Password: ")
+    keyspace = {"keyspace": flags["dest-keyspace"]} if "dest-keyspace" in flags.changed else {}
+    return client_kwargs((destination,), tls, user, session.timeout_s, session.limits, "dest-") | keyspace
+
+
+async def _connect_both(session: Session, source: AsyncClient, target: AsyncClient, options: MirrorOptions) -> None:
+    """Logs in to both clusters. Only a single pass fails if one is unreachable; a continuous mirror waits."""
+    for client, prefix in ((source, ""), (target, "dest-")):
+        if problem := await _connection_problem(client, session.login_timeout_s or None):
+            text = f"{'destination' if prefix else 'source'}: {problem}"
+            if options.once:
+                raise CommandFailed(text, EXIT_NO_LOGIN, tls_hint(problem, prefix))
+            print(f"Waiting for the {text}. {tls_hint(problem, prefix)}".rstrip(), file=sys.stderr, flush=True)
+        await (_log_in_to_destination(session, client) if prefix else session.log_in(client))
+
+
+def _describe_mismatches(mirror: Mirror, mismatch_count: int, options: MirrorOptions) -> str:
+    lines = [f"{mismatch_count} keys of the mirror differ from the source at revision {mirror.revision}"]
+    lines += [f"  {mismatch}" for mismatch in mirror.mismatches]
+    if mismatch_count > MAX_LISTED_KEYS:
+        lines.append(f"  and {mismatch_count - MAX_LISTED_KEYS} more")
+    if options.mapping.can_prune and not options.prune:
+        lines.append("--prune deletes the keys that are not in the source")
+    return "\n".join(lines)
 
 
 async def _log_in_to_destination(session: Session, client: AsyncClient) -> None:

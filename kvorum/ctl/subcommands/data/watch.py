@@ -45,23 +45,11 @@ def parse_watch_spec(flags: ParsedFlags, environment: Mapping[str, str]) -> Watc
     program = [] if dashes is None else flags.arguments[dashes:]
     if dashes is not None and not program:
         raise CommandFailed(f"{BAD_COUNT} (found separator --, but no commands)", EXIT_BAD_ARGUMENTS)
-    names = ("WATCH_KEY", "WATCH_RANGE_END")
-    key, end = (environment.get(f"KVORUMCTL_{name}") or environment.get(f"ETCDCTL_{name}") or "" for name in names)
-    if end and not key:
-        raise CommandFailed(
-            f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quoted(end)}", EXIT_BAD_ARGUMENTS
-        )
-    if key:
+    if from_environment := _keys_from_environment(environment):
         if keys:
             raise CommandFailed(f"{BAD_COUNT} (found conflicting environment key)", EXIT_BAD_ARGUMENTS)
-        keys = [key, end] if end else [key]
-    if not keys:
-        raise CommandFailed(BAD_COUNT, EXIT_BAD_ARGUMENTS)
-    if flags["prefix"] and len(keys) > 1:
-        raise CommandFailed("`range_end` and `--prefix` are mutually exclusive", EXIT_BAD_ARGUMENTS)
-    range_start, range_end = argument_bytes(keys[0]), argument_bytes(keys[1]) if len(keys) > 1 else b""
-    if flags["prefix"]:
-        range_start, range_end = (range_start, end_of_prefix(range_start)) if range_start else (b"\0", FROM_KEY)
+        keys = from_environment
+    range_start, range_end = _watched_range(keys, is_prefix=flags["prefix"])
     request = WatchCreateRequest(
         key=range_start,
         range_end=range_end,
@@ -74,6 +62,28 @@ def parse_watch_spec(flags: ParsedFlags, environment: Mapping[str, str]) -> Watc
     except ValueError as error:
         raise CommandFailed(f"--format: {error}", EXIT_BAD_ARGUMENTS) from None
     return WatchSpec(request, program, template)
+
+
+def _keys_from_environment(environment: Mapping[str, str]) -> list[str]:
+    """Returns the key and the range's end, as far as variables set them."""
+    names = ("WATCH_KEY", "WATCH_RANGE_END")
+    key, end = (environment.get(f"KVORUMCTL_{name}") or environment.get(f"ETCDCTL_{name}") or "" for name in names)
+    if end and not key:
+        raise CommandFailed(
+            f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quoted(end)}", EXIT_BAD_ARGUMENTS
+        )
+    return [text for text in (key, end) if text]
+
+
+def _watched_range(keys: Sequence[str], *, is_prefix: bool) -> tuple[bytes, bytes]:
+    if not keys:
+        raise CommandFailed(BAD_COUNT, EXIT_BAD_ARGUMENTS)
+    if is_prefix and len(keys) > 1:
+        raise CommandFailed("`range_end` and `--prefix` are mutually exclusive", EXIT_BAD_ARGUMENTS)
+    start = argument_bytes(keys[0])
+    if is_prefix:
+        return (start, end_of_prefix(start)) if start else (b"\0", FROM_KEY)
+    return start, argument_bytes(keys[1]) if len(keys) > 1 else b""
 
 
 def watch(invocation: Invocation) -> int:

@@ -19,7 +19,7 @@ from math import inf
 from typing import Final, NoReturn
 
 from kvorum.base.protocol.shared_reports import is_shared
-from kvorum.pb.operator_pb2 import CatalogEntry, Changes, Progress, ReplicateRequest
+from kvorum.pb.operator_pb2 import CatalogEntry, Changes, Description, Progress, ReplicateRequest
 from kvorum.tools.replication.claim import HEARTBEAT_S, Claim
 from kvorum.tools.source.catalog import SERVING
 from kvorum.tools.source.interfaces import Host, ReplicationError, cancel_and_wait
@@ -92,23 +92,19 @@ class Reporter:
     def _report(self) -> None:
         """Runs one round: advances the shared time, and starts the carrier's write and all other writes that are
         due."""
-        now, oldest_ms, target_polled_at = self._now(), self._source.polled_ms, self._target.polled_at
+        now = self._now()
+        oldest_ms = self._source.polled_ms
         due: list[tuple[CatalogEntry, Tracked, bool]] = []
         carrier: tuple[CatalogEntry, Tracked] | None = None
         for replica_id, tracked in list(self.tracked.items()):
             stored = self._target.by_id.get(replica_id)
-            if (
-                stored is None
-                or (entry := stored.entry).replicator != self._name
-                or entry.state != CatalogEntry.REPLICA
-            ):
-                if tracked.claim is None and tracked.tracked_at < target_polled_at:
+            if stored is None or not self._is_own_replica(stored.entry):
+                if tracked.claim is None and tracked.tracked_at < self._target.polled_at:
                     del self.tracked[replica_id]
                 continue
+            entry = stored.entry
             keeps_up = self._update(tracked)
-            is_polled = tracked.written_at < target_polled_at
-            was_shared = is_shared(entry) if is_polled else tracked.may_share
-            was_shared |= tracked.may_share and stored.queued_writes > 0  # The poll may lack the last write.
+            was_shared = self._was_shared(stored, tracked)
             caught_up_ms = tracked.progress.caught_up_ms
             if keeps_up or was_shared:
                 oldest_ms = min(oldest_ms, caught_up_ms)
@@ -125,6 +121,16 @@ class Reporter:
             self._start_write(*carrier, shares=True, slots=asyncio.Semaphore())
         for entry, tracked, shares in due:
             self._start_write(entry, tracked, shares, self._slots)
+
+    def _is_own_replica(self, entry: CatalogEntry) -> bool:
+        return entry.replicator == self._name and entry.state == CatalogEntry.REPLICA
+
+    def _was_shared(self, stored: Description, tracked: Tracked) -> bool:
+        """Returns whether the replica's last written progress may refer to the shared time."""
+        if tracked.written_at >= self._target.polled_at:
+            return tracked.may_share
+        # The poll may lack the last write, if that is still queued.
+        return is_shared(stored.entry) or (tracked.may_share and stored.queued_writes > 0)
 
     def _update(self, tracked: Tracked) -> bool:
         """Updates a replica's progress from the source's last poll. Returns whether the replica keeps up."""

@@ -155,7 +155,7 @@ class ClusterCutover:
         await self._check(source, target, pairs, stranded)
         for origin in stranded:
             results.add(Result.of(origin, LEFT_BEHIND))
-        while named := {name: pair for name, pair in pairs.items() if name != DEFAULT and name not in results.by_name}:
+        while named := self._without_result(pairs):
             if not dry_run:
                 await self._release_identities(target, named.values())
             steps = {name: partial(self._cut_over, source, target, *pair, dry_run) for name, pair in named.items()}
@@ -164,14 +164,25 @@ class ClusterCutover:
                 break
             source, target = await _read_both(self._source, self._target, "--source and --endpoints")
             pairs, stranded = self._match(source, target)
-            for origin in stranded:
-                if (name := origin.entry.name or DEFAULT) not in results.by_name:
-                    results.add(Result(name, FAILED, reason="it has no replica, and is new or has changed"))
-        if DEFAULT in pairs and results.unfinished and not dry_run:
+            self._fail_newly_stranded(stranded)
+        if DEFAULT not in pairs:
+            return
+        if results.unfinished and not dry_run:
             results.add(Result(DEFAULT, SKIPPED, reason="it is cut over after all named keyspaces"))
-        elif DEFAULT in pairs:
-            assert dry_run or all(name in results.by_name for name in pairs if name != DEFAULT), "the default is last"
+        else:
+            assert dry_run or not self._without_result(pairs), "the default is last"
             await results.run({DEFAULT: partial(self._cut_over, source, target, *pairs[DEFAULT], dry_run)}, 1)
+
+    def _without_result(
+        self, pairs: dict[str, tuple[Description, Description]]
+    ) -> dict[str, tuple[Description, Description]]:
+        """Returns the pairs of the named keyspaces whose cutover has not been tried."""
+        return {name: pair for name, pair in pairs.items() if name != DEFAULT and name not in self._results.by_name}
+
+    def _fail_newly_stranded(self, stranded: Iterable[Description]) -> None:
+        for origin in stranded:
+            if (name := origin.entry.name or DEFAULT) not in self._results.by_name:
+                self._results.add(Result(name, FAILED, reason="it has no replica, and is new or has changed"))
 
     def _match(
         self, source: Inventory, target: Inventory
