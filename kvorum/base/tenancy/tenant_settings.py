@@ -26,6 +26,8 @@ COMMON_NAME: Final = "common name"
 AUTHORITY: Final = "authority"
 _ANY_PORT_OF: Final = "host"
 
+UNSUPPORTED: Final = "kvorum: a keyspace's weight, identities and limits require kvorum's members, not etcd or a proxy"
+
 _AUTHORITY: Final = re.compile(r"([a-z0-9_][a-z0-9_.-]*|\[[0-9a-f:.]+\])(?::([1-9][0-9]{0,4}))?")
 _CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
 _SERIAL_NUMBER: Final = re.compile(r"[0-9A-F]{1,64}")

@@ -134,6 +134,8 @@ class CatalogClient:
         try:
             return await with_retries(lambda: self.connection.call(method, request))
         except ReplicationError as error:
+            if method is PROVISION and is_unimplemented(error):
+                raise WrongRole(f"{tenant_settings.UNSUPPORTED}; {error}") from None
             if error.status == errors.NO_SPACE:
                 raise ReplicationError("the cluster has a NOSPACE alarm: free disk space, and disarm it") from None
             if error.status != errors.KEYSPACE_EXISTS:

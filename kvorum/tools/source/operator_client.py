@@ -17,7 +17,7 @@ from typing import Any, Final, Literal
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.tenancy.tenant_settings import has_tenant_settings
+from kvorum.base.tenancy.tenant_settings import UNSUPPORTED, has_tenant_settings
 from kvorum.client.api import Method
 from kvorum.pb.operator_pb2 import (
     Attempt,
@@ -135,6 +135,8 @@ class OperatorClient:
         try:
             return await with_retries(lambda: self._connection.call(method, request))
         except ReplicationError as error:
+            if method is CONFIGURE and error.status and error.status.code == errors.Code.UNIMPLEMENTED:
+                raise ReplicationError(f"{UNSUPPORTED}; {error}", error.status) from None
             if error.status != errors.ENTRY_CHANGED:
                 raise
         current = await self.describe()

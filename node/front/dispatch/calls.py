@@ -203,9 +203,9 @@ class PendingCalls:
         """Frees the pool of those among these calls that have left the table."""
         if self._large.admitted:
             self._large.release_completed(self.table)
-        if self.windows.has_tenants or self.proposals.parked:
+        if self.windows.has_tenants or self.proposals.parked_calls:
             finished = [sequence for sequence in sequences if sequence not in self.table]
-            if self.proposals.parked:
+            if self.proposals.parked_calls:
                 self.proposals.release_parked_requests(finished, now)
             self.windows.release(finished)
         self.proposals.resume_waiting()

@@ -95,7 +95,7 @@ class Proposals:
         self._non_put_ops: list[int] = []
         self._sent: deque[ProposalBatch] = deque()
         self._overtaken: deque[ProposalBatch] = deque()
-        self.parked: CallTable = {}
+        self.parked_calls: CallTable = {}
         """The proposals that apply has accepted without a response, once their batches are no longer sent ones."""
         self._changes: list[int] = []
         self._next_change = FIRST_CHANGE_SEQUENCE
@@ -103,7 +103,7 @@ class Proposals:
     @property
     def pending(self) -> int:
         """The number of proposals that are parked or arrived after the last completed one."""
-        return len(self.parked) + len(self._records) + self._sent_count
+        return len(self.parked_calls) + len(self._records) + self._sent_count
 
     @property
     def oldest_at(self) -> float | None:
@@ -248,7 +248,7 @@ class Proposals:
         """Parked proposals are counted and timed singly from now on. Raft has lost or delayed any others."""
         calls = {sequence: self.table[sequence] for sequence in self.table.keys() & batch.sequences}
         parked = {sequence: pending for sequence, pending in calls.items() if pending.is_accepted}
-        self.parked |= parked
+        self.parked_calls |= parked
         for pending in parked.values():
             if pending.op in batch.non_put_ops:
                 batch.non_put_ops.remove(pending.op)
@@ -258,8 +258,8 @@ class Proposals:
             self._observe_latency(now - batch.opened_at, len(batch.sequences) - len(parked), batch.non_put_ops)
 
     def release_parked_requests(self, finished: Iterable[int], now: float) -> None:
-        for sequence in self.parked.keys() & finished:
-            pending = self.parked.pop(sequence)
+        for sequence in self.parked_calls.keys() & finished:
+            pending = self.parked_calls.pop(sequence)
             self._observe_latency(now - pending.arrived_at, 1, [pending.op])
 
     def _observe_latency(self, took_s: float, count: int, non_put_ops: list[int]) -> None:

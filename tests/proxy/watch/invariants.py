@@ -54,9 +54,9 @@ def _check_subscriber(subscriber, cohorts, requests) -> int:
     listed = [(field, cohort) for cohort in cohorts for field in fields_of(cohort.members[subscriber])]
     assert set(listed) == {item for item in subscriber.watches.items() if item[1]}
     parked = [cohort for cohort in cohorts if cohort.phase is CohortPhase.PARKED]
-    assert len(parked) == len(subscriber.parked)
+    assert len(parked) == len(subscriber.parked_cohorts)
     for cohort in parked:
-        assert subscriber.parked[cohort.spec, cohort.next_revision] is cohort and len(cohort.members) == 1
+        assert subscriber.parked_cohorts[cohort.spec, cohort.next_revision] is cohort and len(cohort.members) == 1
         checks = sum(request.cohort is cohort for request in requests)
         assert checks == (cohort.authorization is Authorization.CHECKING)
     return len(listed)
