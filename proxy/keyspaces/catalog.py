@@ -40,6 +40,7 @@ class CatalogTenants:
         self._loop = asyncio.get_running_loop()
         self._missing_since: dict[str, float] = {}
         self._has_timer = False
+        self._is_second_read_due = tenants.serves_catalog
         self._warnings: dict[str, tuple[str, str]] = {}
         self._polled = asyncio.Event()
 
@@ -68,13 +69,28 @@ class CatalogTenants:
         self._apply(names)
 
     def set_progress(self, *, knows_all_clusters: bool) -> None:
+        """Records whether the tenants are complete, so that a client whom no keyspace claims belongs to none."""
         clusters = self._clusters.values()
-        is_loaded = knows_all_clusters and all(cluster.has_been_read or cluster.has_no_catalog for cluster in clusters)
+        with_catalog = [cluster for cluster in clusters if not cluster.has_no_catalog]
+        if self._is_second_read_due and knows_all_clusters and all(cluster.has_been_read for cluster in with_catalog):
+            self._start_second_read(with_catalog)
+        is_loaded = knows_all_clusters and all(cluster.has_been_read for cluster in with_catalog)
         if self._tenants.serves_catalog and is_loaded != self._tenants.is_loaded:
             self._tenants.is_loaded = is_loaded
             self._tenants.on_change(())
         if knows_all_clusters and all(cluster.poll_state is not PollState.PENDING for cluster in clusters):
             self._polled.set()
+
+    def _start_second_read(self, clusters: Collection[Cluster]) -> None:
+        """Reads the catalogs once more after a start, because the first reads may together have missed a keyspace.
+
+        It may have moved from the cluster that was read last to one that was read earlier. Its clients would then be
+        served by the default keyspace or tenant.
+        """
+        self._is_second_read_due = False
+        if len(clusters) > 1:
+            for cluster in clusters:
+                cluster.read_again()
 
     def update(self, names: Collection[str]) -> None:
         affected = set()

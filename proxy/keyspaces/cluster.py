@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Collection
 from enum import Enum, auto
 from functools import partial
+from math import inf
 from typing import Final
 
 from kvorum.base.backoff import Backoff
@@ -113,7 +114,9 @@ class Cluster:
         self.error = ""
         """The error of the last poll, if that has failed."""
         self.id = 0
-        self.has_been_read = False
+        self._read_at = -inf
+        """The start of the last successful poll of all entries."""
+        self._must_read_since = 0.0
         self.holds_calls = self._reads_catalog
         """Whether its calls wait for its revocations."""
         self.read_after: int | None = None
@@ -145,6 +148,16 @@ class Cluster:
         self._urgent.add(name)
         self._wake.set()
 
+    def read_again(self) -> None:
+        """Polls all entries without waiting for the interval. `has_been_read` is false until that has succeeded."""
+        self._must_read_since = self._loop.time()
+        self._wake.set()
+
+    @property
+    def has_been_read(self) -> bool:
+        """Whether a poll of all entries has succeeded, and has begun after the last call of `read_again`."""
+        return self._read_at >= self._must_read_since
+
     def may_send(self, *, is_write: bool) -> bool:
         """Whether the revocations are known. After an interruption only writes wait: reads may need no quorum."""
         if self.read_after == self.upstream.interruptions or not self.holds_calls:
@@ -157,7 +170,7 @@ class Cluster:
 
     @property
     def has_no_catalog(self) -> bool:
-        """Whether it is etcd, or a release without keyspaces."""
+        """Whether it is etcd, or a proxy."""
         return self.error == keyspaces.UNSUPPORTED
 
     async def run(self) -> None:
@@ -178,10 +191,13 @@ class Cluster:
             names, self._urgent = self._urgent, set()
             self._wake.clear()
             was_current = self.read_after == self.upstream.interruptions
-            if not (names and was_current) or self._loop.time() >= due_at:
+            if not (names and was_current and self.has_been_read) or self._loop.time() >= due_at:
                 names, due_at = set(), self._loop.time() + POLL_S
             started_at = self._loop.time()
             error = await self._poll(names)
+            was_read = self.has_been_read
+            if not (names or error):
+                self._read_at = started_at
             if names:
                 self._polled_at |= dict.fromkeys(names, started_at)
             else:
@@ -190,7 +206,7 @@ class Cluster:
                 lacks_login = not self._has_credentials and (is_login_error(error) or (lacks_login and bool(error)))
                 if error in ("", keyspaces.UNSUPPORTED) or lacks_login:
                     self.read_after = self.upstream.interruptions
-            if self._record_poll(error) or not (was_current or error):
+            if self._record_poll(error) or not ((was_current and was_read) or error):
                 self._on_change(None)
             backoff_s = POLL_BACKOFF.after(backoff_s) if self.error else POLL_BACKOFF.first_s
             await asyncio.sleep(max(URGENT_POLL_S, started_at + backoff_s - self._loop.time()))
@@ -275,7 +291,6 @@ class Cluster:
         if is_complete:
             # Later pages may be newer. Changes since the first could undo them without a change of the digest.
             self._digest = first.digest if last.digest == first.digest else None
-            self.has_been_read = True
         elif changed:
             self._digest = None
         self._on_change(changed)

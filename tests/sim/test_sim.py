@@ -52,6 +52,12 @@ def test_member_that_is_added_after_its_client_timed_out_is_started():
     assert not run(1175549462).problems
 
 
+@pytest.mark.slow
+def test_starting_proxy_finds_a_keyspace_that_moves_between_its_first_reads():
+    """In this seed, the move out of a cluster that was down ends before a proxy has read that cluster's catalog."""
+    assert not proxy_run.run(3458446462).problems
+
+
 PROXY_SEEDS = (30, 9, 13, *range(100, 130))
 """The first three showed all of `PROXY_KINDS` when they were recorded."""
 

@@ -14,7 +14,6 @@ from kvorum.base.wire.exchange import JSON, Request
 from kvorum.errors import Status
 from kvorum.node.front.http.interfaces import MemberView, States
 from kvorum.node.front.member import Member, http_caller, resolve_user
-from kvorum.node.front.services.operator import share_rates
 from kvorum.node.links.requests import Op
 from kvorum.pb.operator_pb2 import Catalog, ListRequest, ShareRequest, ShareResponse
 from kvorum.server.console.files import NO_STORE, SECURITY_HEADERS
@@ -53,7 +52,7 @@ def serve_keyspaces(member: Member, view: MemberView, request: Request) -> None:
 
         if limited and member.leader:
             query = ShareRequest(keyspace_ids=limited).SerializeToString()
-            share_rates(member.calls, CallbackCall(on_rate_limited), query, user)
+            member.calls.query_leader(CallbackCall(on_rate_limited), Op.SHARE_RATES, query, 0, user)
         else:
             on_rate_limited()
 

@@ -9,13 +9,12 @@ from typing import Any, Final
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.tenant_settings import has_tenant_settings, revoked_names_error
-from kvorum.base.wire.call import CallbackCall, ServerCall
+from kvorum.base.wire.call import ServerCall
 from kvorum.errors import Status
-from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Caller, Member, UnaryHandler, is_too_large, with_admission
 from kvorum.node.front.services import backup_reports
 from kvorum.node.front.services.kv import parsing
-from kvorum.node.links.requests import LINEARIZABLE, NOT_LEADER, USER, Op
+from kvorum.node.links.requests import LINEARIZABLE, USER, Op
 from kvorum.pb.operator_pb2 import (
     ChangeRequest,
     CreateRequest,
@@ -71,7 +70,7 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
         elif op < Op.RANGE:
             propose(op, call, caller, message, request)
         elif op == Op.SHARE_RATES:
-            share_rates(calls, call, message, caller.user)
+            calls.query_leader(call, op, message, 0, caller.user)
         elif op == Op.DESCRIBE and request.leases:
             calls.query_leader(call.then(lambda _reply: read()), Op.LEADER_BARRIER, b"", LINEARIZABLE, caller.user)
         else:
@@ -100,18 +99,6 @@ def unary_handlers(member: Member, unix_s: Callable[[], float]) -> dict[str, Una
 def _names_of(call: ServerCall, caller: Caller) -> set[str]:
     """The name in the caller's certificate, and that of its login."""
     return set(filter(None, (call.peer.common_name, caller.user[USER.size :].decode())))
-
-
-def share_rates(calls: KeyspaceCalls, call: ServerCall, message: bytes, user: bytes) -> None:
-    """The local apply first checks the leader's release: an earlier one drops the whole frame, with keep-alives."""
-
-    def on_error(status: Status) -> None:
-        if status.code == NOT_LEADER:
-            calls.query_leader(call, Op.SHARE_RATES, message, 0, user)
-        else:
-            call.fail(*status)
-
-    calls.read(CallbackCall(call.reply, on_error), Op.SHARE_RATES, message, 0, user)
 
 
 def _logged_op(op: Op, request: Any, *, is_named: bool) -> Op:

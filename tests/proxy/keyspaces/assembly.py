@@ -94,4 +94,6 @@ def connection(common_name, certificate):
 def cluster(**fields):
     """A Cluster whose latest poll found no keyspace."""
     defaults = {"copies": {}, "poll_state": PollState.SUCCEEDED, "has_been_read": True, "has_no_catalog": False}
-    return SimpleNamespace(**defaults | fields, is_outdated=lambda _name, _since: False)
+    fake = SimpleNamespace(**defaults | fields, is_outdated=lambda _name, _since: False)
+    fake.read_again = lambda: setattr(fake, "has_been_read", False)
+    return fake

@@ -151,6 +151,28 @@ def test_default_tenant_waits_for_an_unread_cluster_unless_it_has_no_catalog(pro
     assert proxy.find("cn") == ("rest" if has_no_catalog else None)
 
 
+def test_default_tenant_gets_no_client_of_a_keyspace_that_moves_between_the_first_reads(proxy):
+    async def run():
+        east, west = cluster(has_been_read=False), cluster()
+        catalog = proxy.catalog(east=east, west=west)
+
+        def after_read_of(polled, *names):
+            polled.has_been_read = True
+            catalog.update(names)
+            catalog.set_progress(knows_all_clusters=True)
+            return proxy.find("cn")
+
+        assert after_read_of(west) is None
+        assert after_read_of(east) is None, "the keyspace has left for the west meanwhile"
+        assert after_read_of(east) is None
+        west.copies = {"moved": [copy("west", common_names=["cn"])]}
+        assert after_read_of(west, "moved") == "moved"
+        assert proxy.find("other") == "rest"
+
+    proxy.load(DEFAULT)
+    asyncio.run(run())
+
+
 def test_default_tenant_gets_no_client_before_all_catalogs_are_read(proxy):
     proxy.load(DEFAULT)
     proxy.tenants.is_loaded = False
