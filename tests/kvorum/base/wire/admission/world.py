@@ -217,6 +217,7 @@ class World:
             patch.object(asyncio, "get_running_loop", lambda: loop),
             patch.object(time, "monotonic", self.clock.time),
             patch.object(shares, "clients", POOL_BYTES),
+            patch.object(Server, "suspend_ticks", lambda *_: None),  # `step` ticks every connection itself
         ]
 
     def __enter__(self):
@@ -227,7 +228,6 @@ class World:
         unary = dict.fromkeys((*methods.UNARY, methods.HEALTH_CHECK), self._handle)
         limits = ServerLimits(max_stream_window_bytes=2 * MIB, keepalive_min_time_s=None, high_water_bytes=64 * KIB)
         self.server = Server(unary=unary, streams=streams, limits=limits, pool=self.pool)
-        self.server.park = lambda *_: None
         return self
 
     def __exit__(self, *_):
