@@ -41,6 +41,8 @@ def test_tombstones_need_no_upgrade_allow_a_rollback_and_survive_a_restore(tmp_p
             use_source_tree(server, next_tree)
             server.start()
         assert skipped(server) == ["a", "b"] and run(server, "keyspace list").startswith("c, active")
+        update = ctl(server, "keyspace update a --watches=9")
+        assert update.status == 1 and 'keyspace "a" does not exist' in update.errors
 
         with restored(snapshot, tmp_path / "restored") as (copy, _):
             run(copy, "replica promote --restored --force --yes")

@@ -74,6 +74,9 @@ class CatalogClient:
         merged = Catalog()
         for page in await self.list_pages(ListRequest(names=names, usage=True, tombstones=tombstones), retry=True):
             merged.MergeFrom(page)
+        for index in reversed(range(len(merged.keyspaces))):
+            if not tombstones and is_tombstone(merged.keyspaces[index].entry):  # Members before 0.33.0 always list it.
+                del merged.keyspaces[index]
         merged.keyspaces.sort(
             key=lambda keyspace: (
                 keyspace.entry.name,
