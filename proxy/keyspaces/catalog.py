@@ -19,6 +19,11 @@ FIRST_POLLS_S: Final = 2.0
 RECHECK_S: Final = 0.25
 
 
+def _is_being_read(cluster: Cluster) -> bool:
+    """Returns whether the cluster's first or second read has neither succeeded nor failed yet."""
+    return cluster.poll_state is not PollState.FAILED and not cluster.has_been_read
+
+
 class CatalogTenants:
     """`on_removed` gets a deleted keyspace's name."""
 
@@ -78,7 +83,7 @@ class CatalogTenants:
         if self._tenants.serves_catalog and is_loaded != self._tenants.is_loaded:
             self._tenants.is_loaded = is_loaded
             self._tenants.on_change(())
-        if knows_all_clusters and all(cluster.poll_state is not PollState.PENDING for cluster in clusters):
+        if knows_all_clusters and not any(_is_being_read(cluster) for cluster in clusters):
             self._polled.set()
 
     def _start_second_read(self, clusters: Collection[Cluster]) -> None:

@@ -151,6 +151,29 @@ def test_default_tenant_waits_for_an_unread_cluster_unless_it_has_no_catalog(pro
     assert proxy.find("cn") == ("rest" if has_no_catalog else None)
 
 
+@pytest.mark.parametrize("second_read", [{"has_been_read": True}, {"poll_state": PollState.FAILED}])
+def test_starting_worker_accepts_connections_when_the_second_reads_have_ended(proxy, second_read):
+    async def run():
+        east, west = cluster(), cluster()
+        catalog = proxy.catalog(east=east, west=west)
+        waiting = asyncio.create_task(catalog.wait_for_first_polls())
+
+        async def is_accepting():
+            catalog.set_progress(knows_all_clusters=True)
+            for _ in range(3):
+                await asyncio.sleep(0)
+            return waiting.done()
+
+        assert not await is_accepting()
+        east.has_been_read = True
+        assert not await is_accepting()
+        vars(west).update(second_read)
+        assert await is_accepting()
+
+    proxy.load(DEFAULT)
+    asyncio.run(run())
+
+
 def test_default_tenant_gets_no_client_of_a_keyspace_that_moves_between_the_first_reads(proxy):
     async def run():
         east, west = cluster(has_been_read=False), cluster()
