@@ -19,12 +19,13 @@ pytestmark = [pytest.mark.live, pytest.mark.real_exec]
 FIND_MAX = ("--find-max", "--duration=1s", "--figures=results.json", "--html=report.html")
 
 CROWDED = """
+from uuid import uuid4
 from locust import task
 from kvorum.locust import User
 
 class Guest(User):
     def on_start(self):
-        self.client.put(f"guests/{id(self)}", "", lease=self.client.grant_lease(3600))
+        self.client.put(f"guests/{uuid4()}", "", lease=self.client.grant_lease(3600))
 
     @task
     def count(self):
