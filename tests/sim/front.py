@@ -49,10 +49,10 @@ class StreamClient(Protocol):
 class SimulatedStream:
     """The server's side of a stream: sent messages are buffered until the client has read them."""
 
-    peer = Peer("", "root", is_grpc=True)
     account = UNCHARGED
 
     def __init__(self, client: StreamClient, scheduler: Scheduler, worker: Worker) -> None:
+        self.peer = Peer("", "root", is_grpc=True)  # A shared one would carry its session into the next run.
         self.handler: Any = None
         self._client = client
         self._scheduler = scheduler
