@@ -30,6 +30,9 @@ WITH_REVOKED_NAMES = "ab7aa8a"
 OLDEST_ROLLING = "e81351e9"
 """Release 0.31.0, the first from which rolling upgrades are promised."""
 
+BEFORE_BATCHED_RENEWALS = "3545f161"
+"""Release 0.34.0."""
+
 LAST_RELEASE = "bb5cb358"
 LAST_VERSION = "0.35.0"
 """The release before the one in the checkout. Raise both with the first change after a release."""

@@ -13,7 +13,7 @@ from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 from tests.identities.site import grpc_call, grpc_channel
 from tests.renewals import count_batched, renew_all
 from tests.servers import COMMON_FLAGS
-from tests.upgrade.releases import LAST_RELEASE, OLDEST_ROLLING, export_source_tree, use_source_tree
+from tests.upgrade.releases import BEFORE_BATCHED_RENEWALS, OLDEST_ROLLING, export_source_tree, use_source_tree
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
@@ -42,7 +42,7 @@ def log_in(channel, name):
     return [("token", rpc.AuthenticateResponse.FromString(reply).token)]
 
 
-@pytest.mark.parametrize("commit", [OLDEST_ROLLING, LAST_RELEASE])
+@pytest.mark.parametrize("commit", [OLDEST_ROLLING, BEFORE_BATCHED_RENEWALS])
 def test_renewals_succeed_and_stay_authorized_in_each_step_of_an_upgrade_and_a_rollback(tmp_path, commit):
     old = export_source_tree(commit, tmp_path)
     with ExitStack() as stack:

@@ -237,8 +237,9 @@ def test_close_fails_all_in_flight_calls_lock_waits_and_watches():
 
 
 SCRIPT = """
-import os, sys, threading, time
+import os, sys, threading, time, warnings
 from kvorum import Client
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # Python 3.12 and later, at a fork
 db = Client(sys.argv[1], timeout=30)
 db.put("a", "parent")
 """
