@@ -17,7 +17,7 @@ from loadtest.harness import processes
 from loadtest.harness.launcher import BUILD_CACHE_DIR, Kind, Server
 
 SOURCE = Path(__file__).with_name("realload")
-NEEDS_GO = "the production load uses etcd's Go client: install Go 1.26 or later and put `go` on PATH"
+NEEDS_GO = "the production load uses etcd's Go client: install Go 1.27 or later and put `go` on PATH"
 MAX_IN_FLIGHT = 64
 MAX_VALUE_BYTES = 1 << 20
 SETTLE_S = 0.5
