@@ -11,7 +11,7 @@ IN_PART = part(number=$(PART))
 PART_VARIABLES = KVORUM_FULL=1 KVORUM_SEED=$(SEED)
 CHECK_PART = $(if $(filter $(PART),$(shell seq $(PARTS))),,$(error PART must be from 1 to $(PARTS)))
 
-.PHONY: slow timed always part part-timed part-root smoke zeromq
+.PHONY: slow timed always part part-timed part-root zeromq
 
 slow: $(VENV)/installed-test-full
 	@$(call compile_tests,slow and not timed and not full)
@@ -34,9 +34,6 @@ part-timed: $(VENV)/installed-test-full
 
 part-root: $(VENV)/installed-test
 	$(CHECK_PART)$(PART_VARIABLES) $(call tests,0,$(IN_PART) and root)
-
-smoke: $(VENV)/installed-test
-	$(call tests,$(or $(JOBS),3),smoke and $(QUICK))
 
 # These files kill and stall a member's processes under load. The other crash tests concern its disk.
 LINK_CRASHES = $(addprefix tests/crash/test_,crash.py cluster.py recovery_stall.py)

@@ -34,6 +34,7 @@ from kvorum.base.runtime.exit import (
     exit_by_signal,
     failure_code,
     is_permanent,
+    STORE_PACKAGE,
     missing_package_message,
 )
 from kvorum.base.runtime.pinned_code import pin_code
@@ -62,7 +63,6 @@ from kvorum.node.start.discovery import discover
 from kvorum.node.start.first_start import ClusterFull
 from kvorum.node.start.interrupt import Interrupted
 
-STORE_PACKAGE: Final = "rocksdict"
 
 TRACING_PACKAGES: Final = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.grpc")
 """The packages of the `tracing` extra."""

@@ -7,9 +7,9 @@
 # $PYTHON selects an interpreter, and $CONSTRAINTS a file of pinned versions. Both may be empty.
 set -eu
 
-OLDEST=11 NEWEST=14
-SUPPORTED="Python 3.$OLDEST to 3.$NEWEST"
-PACKAGES="Debian 12, Ubuntu 24.04: python3-venv; RHEL 9: python3.12"
+# The servers run on this version only, because rocksdict has no build for a later one.
+VERSION=$(cat .python-version)
+PACKAGES="on Debian and Ubuntu, venv is the package python$VERSION-venv"
 
 fail() {
     printf '%s\n' "$*" >&2
@@ -25,8 +25,9 @@ import os, sys
 def reject(reason):
     print(reason)
     sys.exit(1)
-if not (3, $OLDEST) <= sys.version_info[:2] <= (3, $NEWEST):
-    reject('is Python %d.%d' % sys.version_info[:2])
+version = '%d.%d' % sys.version_info[:2]
+if version != '$VERSION':
+    reject('is Python ' + version)
 if sys.implementation.name != 'cpython' or 't' in sys.abiflags:
     reject('is free-threaded or not CPython')
 for module in ('ctypes', 'ssl', 'zlib', '$2'):
@@ -40,7 +41,7 @@ print(os.path.realpath(sys._base_executable))
 
 # An unsupported python3 may hide a supported one in a later directory.
 find_python() {
-    for name in python3 $(seq $NEWEST -1 $OLDEST | sed s/^/python3./) python; do
+    for name in "python$VERSION" python3 python; do
         IFS=:
         for directory in $PATH; do
             if found=$(inspect "${directory:-.}/$name" ensurepip); then
@@ -54,7 +55,7 @@ find_python() {
 
 fail_for_python() {
     reason=$(inspect "$1" ensurepip) || :
-    fail "kvorum requires $SUPPORTED with venv, but $1 ${reason:-does not run}. Install such a Python" \
+    fail "kvorum requires Python $VERSION with venv, but $1 ${reason:-does not run}. Install such a Python" \
         "($PACKAGES), or uv or micromamba to download one." \
         "Then run make without PYTHON=, or with PYTHON=/path/to/python."
 }
@@ -66,10 +67,6 @@ may_replace() {
 
 # Files that a user has put beside these stay. So does pyvenv.cfg, by which the next run recognizes the directory.
 delete_contents() {
-    # py-consul, which Patroni requires, installs two files at the top.
-    for name in "$VENV"/lib/*/site-packages/py_consul-*; do
-        [ ! -e "$name" ] || rm -f "$VENV/requirements.txt" "$VENV/tests-requirements.txt"
-    done
     for name in bin include lib lib64 share/man/man1/ttx.1 conda-python location; do
         rm -rf "${VENV:?}/$name"
     done
@@ -91,14 +88,14 @@ is_usable() {
 
 create_with_uv() {
     command -v uv > /dev/null &&
-        uv venv --no-project --seed --allow-existing --python "cpython>=3.$OLDEST,<3.$((NEWEST + 1))" "$(location)" &&
+        uv venv --no-project --seed --allow-existing --python "cpython@$VERSION" "$(location)" &&
         inspect "$VENV/bin/python" pip > /dev/null
 }
 
 create_with_micromamba() {
     command -v "$micromamba" > /dev/null && delete_contents &&
         "$micromamba" create --quiet --yes --prefix "$(location)/conda-python" --override-channels \
-            --channel conda-forge "python=3.$NEWEST.*=*_cp3$NEWEST" &&
+            --channel conda-forge "python=$VERSION.*=*_cp3${VERSION#3.}" &&
         "$VENV/conda-python/bin/python" -m venv "$(location)"
 }
 
@@ -117,9 +114,9 @@ create() {
         printf 'Creating %s with %s\n' "$VENV" "$python"
         "$python" -m venv "$(location)"
     else
-        printf 'PATH has no %s with venv. Creating %s with uv or micromamba\n' "$SUPPORTED" "$VENV"
+        printf 'PATH has no Python %s with venv. Creating %s with uv or micromamba\n' "$VERSION" "$VENV"
         create_with_uv || create_with_micromamba ||
-            fail "The download failed. Install $SUPPORTED with venv ($PACKAGES), and run make again."
+            fail "The download failed. Install Python $VERSION with venv ($PACKAGES), and run make again."
     fi
 }
 

@@ -21,5 +21,4 @@ class _Archive(tarfile.TarFile):
 
 def unpack(fixture: Path, directory: Path) -> None:
     with _Archive.open(fixture) as archive:
-        filtered = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # Python has them since 3.11.4
-        archive.extractall(directory, **filtered)
+        archive.extractall(directory)

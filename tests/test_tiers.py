@@ -54,7 +54,7 @@ def test_stages_and_parts_add_up_to_the_whole_collection(tmp_path):
     for number in PARTS:
         full += expressions("part", "part-timed", f"PART={number}")
         as_root += expressions("part-root", f"PART={number}")
-    everything, smoke = expressions("test-full"), expressions("smoke")
+    everything, smoke = expressions("test-full"), expressions("test-dist")
     assert ordinary[0] == QUICK
     is_ignored = cache(cannot_match)
 

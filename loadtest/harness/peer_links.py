@@ -69,8 +69,7 @@ class _RelayEnd(asyncio.Protocol):
         self.transport = transport
         self._live_ends.add(self)
         if self._on_connected is not None:
-            # Deferred: before 3.11.4, asyncio starts reading after this callback even if paused.
-            asyncio.get_running_loop().call_soon(transport.pause_reading)
+            transport.pause_reading()
             self._on_connected(self)
 
     def data_received(self, data: bytes) -> None:

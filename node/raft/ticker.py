@@ -16,9 +16,6 @@ class _State(Enum):
     STOPPED = auto()
 
 
-_PAUSED: Final = _State.PAUSED  # `resume` runs for every frame, and an enum lookup is slow in Python 3.11
-
-
 class Ticker:
     """Calls `tick` at each interval until that returns False, and `on_late` with the delay of a late tick."""
 
@@ -35,20 +32,20 @@ class Ticker:
         self._call_later = call_later
         self._tick = tick
         self._on_late = on_late
-        self._state = _PAUSED
+        self._state = _State.PAUSED
         self._due_at = 0.0
         self._timer: Timer | None = None
         self.resume()
 
     def resume(self) -> None:
         """Ends a pause. Call it for every input."""
-        if self._state is _PAUSED:
+        if self._state is _State.PAUSED:
             self._state = _State.RUNNING
             self._schedule(self._now() + self._interval_s)
 
     def tick_if_paused(self) -> None:
         """Call it from a slower timer, so that periodic checks continue during a pause."""
-        if self._state is _PAUSED and self._tick():
+        if self._state is _State.PAUSED and self._tick():
             self.resume()
 
     def stop(self) -> None:
@@ -69,4 +66,4 @@ class Ticker:
         if self._tick():
             self._schedule(self._due_at + self._interval_s)
         else:
-            self._state = _PAUSED
+            self._state = _State.PAUSED

@@ -13,7 +13,7 @@ def io_error_library(tmp_path_factory):
         pytest.skip("injecting I/O errors into RocksDB needs a C compiler (cc)")
     library = tmp_path_factory.mktemp("preload") / "io_errors.so"
     source = Path(__file__).with_name("io_errors.c")
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    subprocess.run(["cc", "-std=c23", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
     return library
 
 

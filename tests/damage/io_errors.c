@@ -9,7 +9,7 @@
 #include <string.h>
 #include <unistd.h>
 
-static int fails(char operation, int fd) {
+static bool fails(char operation, int fd) {
     char rule[256] = "", suffix[256], link[64], path[4096] = "", wanted;
     const char *control = getenv("KVORUM_IO_ERRORS");
     int number, saved = errno;
@@ -19,14 +19,14 @@ static int fails(char operation, int fd) {
         ssize_t start = readlink(link, path, sizeof path - 1) - (ssize_t)strlen(suffix);
         if (start >= 0 && strcmp(path + start, suffix) == 0) {
             errno = number;
-            return 1;
+            return true;
         }
     }
     errno = saved;
-    return 0;
+    return false;
 }
 
-#define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
+#define REAL(name) ((typeof(&name))dlsym(RTLD_NEXT, #name))
 
 ssize_t read(int fd, void *to, size_t size) { return fails('r', fd) ? -1 : REAL(read)(fd, to, size); }
 

@@ -13,6 +13,8 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PYTHON = Path(sys._base_executable).resolve()
 
+CHECKOUT_FILES = (".python-version", "Makefile", "constraints.txt", "kvorum/__init__.py", "ops/environment.sh", "pyproject.toml")
+
 TOOLS = (
     "cat",
     "cksum",
@@ -24,8 +26,6 @@ TOOLS = (
     "mkdir",
     "rm",
     "rmdir",
-    "sed",
-    "seq",
     "sh",
     "tee",
     "touch",
@@ -43,7 +43,7 @@ VENV_WITHOUT_PIP = "import sys\ndel sys.path[0]\nimport venv\nvenv.create(sys.ar
 
 UNUSABLE = {
     "is Python 3.9": "sys.version_info = (3, 9, 0)",
-    "is Python 3.10": "sys.version_info = (3, 10, 0)",
+    "is Python 3.13": "sys.version_info = (3, 13, 0)",
     "is Python 3.15": "sys.version_info = (3, 15, 0)",
     "is free-threaded": "sys.abiflags = 't'",
     "lacks the module ssl": "sys.modules['ssl'] = None",
@@ -57,7 +57,7 @@ class Host:
         self.checkout, self.first, self.second = (directory / name for name in ("my checkout", "first bin", "bin"))
         for path in (self.checkout / "ops", self.checkout / "kvorum", self.first, self.second):
             path.mkdir(parents=True)
-        for name in ("Makefile", "ops/environment.sh", "pyproject.toml", "constraints.txt", "kvorum/__init__.py"):
+        for name in CHECKOUT_FILES:
             shutil.copy(ROOT / name, self.checkout / name)
         for name, source in (("pip", PIP), ("ensurepip", ""), ("venv", VENV_WITHOUT_PIP)):
             (self.checkout / f"{name}.py").write_text(source)
@@ -91,9 +91,9 @@ def test_unusable_python_is_explained_or_replaced_by_another_on_path(host, reaso
     host.add_python("python3", UNUSABLE[reason])
     host.python.unlink()
     message, _ = host.make(status=2).splitlines()
-    assert f"3.11 to 3.14 with venv, but python3 {reason}" in message and "python3-venv" in message
+    assert f"Python 3.14 with venv, but python3 {reason}" in message and "python3.14-venv" in message
     assert not host.venv.exists()
-    (host.second / "python3.12").symlink_to(PYTHON)
+    (host.second / "python3.14").symlink_to(PYTHON)
     assert f"Creating .venv with {PYTHON}" in host.make()
 
 
@@ -155,7 +155,7 @@ def test_environment_behind_a_symbolic_link_is_built_and_cleaned(host, tmp_path)
 def test_failed_download_names_the_packages_to_install(host):
     host.python.unlink()
     host.add("uv", "exit 1")
-    assert "The download failed. Install Python 3.11 to 3.14" in host.make(status=2)
+    assert "The download failed. Install Python 3.14" in host.make(status=2)
 
 
 @pytest.mark.parametrize("target", [".venv/installed", "clean", "upgrade"])

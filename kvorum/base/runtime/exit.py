@@ -10,6 +10,10 @@ from kvorum.base.runtime.platforms import is_linux
 
 TEMPORARY_CODE_VARIABLE: Final = "KVORUM_TEMPORARY_EXIT_CODE"
 
+STORE_PACKAGE: Final = "rocksdict"
+STORE_PYTHON: Final = "3.14"
+"""The only Python for which pip installs that package."""
+
 _PERMANENT_ERRNOS: Final = frozenset(
     (errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENAMETOOLONG, errno.EROFS)
 )
@@ -62,11 +66,15 @@ def failure_code(*, permanent: bool) -> int:
 
 
 def missing_package_message(package: str) -> str:
-    """The error message for a missing package. pip omits packages that have no build for a very new Python."""
+    """The error message for a missing package, with the remedy."""
     if not is_linux():
         return "this command requires Linux"
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
-    return f"the required package {package} is not installed; it may not be available for Python {version} yet"
+    if package == STORE_PACKAGE and version != STORE_PYTHON:
+        remedy = f"it has no build for Python {version}, so use Python {STORE_PYTHON} or the release archive"
+    else:
+        remedy = "install kvorum again with its dependencies"
+    return f"the required package {package} is not installed; {remedy}"
 
 
 def exit_by_signal(signum: int) -> None:

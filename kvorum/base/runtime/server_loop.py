@@ -10,7 +10,7 @@ from kvorum.base.runtime.platforms import if_supported
 
 
 def new_server_loop() -> asyncio.AbstractEventLoop:
-    """From Python 3.13 on, the default executor takes its size from sched_getaffinity(2), and fails without it."""
+    """The default executor takes its size from sched_getaffinity(2), and fails without it."""
     loop = uvloop.new_event_loop()
     with if_supported():
         os.sched_getaffinity(0)

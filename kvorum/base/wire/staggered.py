@@ -37,8 +37,8 @@ async def run_staggered(attempts: Sequence[Attempt], errors: list[str]) -> bool:
             errors += results
         return False
     except asyncio.CancelledError as error:
-        # From Python 3.14, the frame of `asyncio.wait` holds the current task. A cancelled task keeps its error, so
-        # the traceback would close a reference cycle.
+        # The frame of `asyncio.wait` holds the current task. A cancelled task keeps its error, so the traceback
+        # would close a reference cycle.
         error.with_traceback(None)
         raise
     finally:

@@ -133,8 +133,8 @@ class AsyncHold:
         if not self.locked:
             raise LockLost(f"{self.name!r} is not held any more")
 
-    # `acquire`, `release` and `announce` identify their caller before they return a coroutine, because `shield`, and
-    # `wait_for` on Python 3.11, run that in a task of its own.
+    # `acquire`, `release` and `announce` identify their caller before they return a coroutine, because `shield` runs
+    # that in a task of its own.
 
     def acquire(self, *, wait: float | None = None) -> Coroutine[Any, Any, Self]:
         """Acquire it, waiting at most `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost if its lease

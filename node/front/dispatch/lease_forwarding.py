@@ -17,7 +17,7 @@ from kvorum.base.timers import CallSoon
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.errors import Status
-from kvorum.node.front.dispatch.table import Send, new_pending
+from kvorum.node.front.dispatch.table import Pending, Send
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.ops import UNARY_RPCS
 from kvorum.node.links.requests import FIRST_FORWARD_SEQUENCE, IN_KEYSPACE, NOT_LEADER, Op, pack_read
@@ -143,7 +143,7 @@ class LeaseForwarder:
             return
         query.sent_at = now
         sequence = FIRST_FORWARD_SEQUENCE + query.request_id
-        self.calls.table[sequence] = new_pending(query, b"", now)
+        self.calls.table[sequence] = Pending(query, b"", now)
         if not self._records:
             self.call_soon(self._flush)
         self._records.append(pack_read(query.op, sequence, query.body, query.flags, query.user))

@@ -28,7 +28,7 @@ from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Status
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_PROPOSALS, Batcher
-from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, new_pending, with_timeout
+from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, with_timeout
 from kvorum.node.front.dispatch.windows import NO_WINDOW, KeyspaceWindows
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.ops import REQUEST_TYPES, Op, is_release_op
@@ -206,7 +206,7 @@ class Proposals:
         sequence, record = self._next_change, pack_record(op, body)
         self._next_change += 1
         self._changes.append(sequence)
-        self.table[sequence] = new_pending(call, record, self.now())
+        self.table[sequence] = Pending(call, record, self.now())
         self.send(Process.RAFT, Kind.CHANGES, self.pack_batch(sequence, [record]))
 
     def _append(self, call: ServerCall, op: int, size_bytes: int, record: bytes) -> None:
@@ -215,7 +215,7 @@ class Proposals:
         if op is not _PUT:
             self._non_put_ops.append(op)
         self._records.append(record)
-        self.table[self.next_sequence] = new_pending(call, record, self._opened_at)
+        self.table[self.next_sequence] = Pending(call, record, self._opened_at)
         self.next_sequence += 1
         self._size_bytes += size_bytes
 

@@ -19,7 +19,7 @@ from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.routes import RequestContext
 from kvorum.node.front.dispatch.apply_stall import ApplyStall
 from kvorum.node.front.dispatch.batching import MIN_PIPELINED_READS, Batcher
-from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, new_pending, with_timeout
+from kvorum.node.front.dispatch.table import CallTable, Pending, Send, Timeouts, with_timeout
 from kvorum.node.front.dispatch.windows import KeyspaceWindows
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.requests import (
@@ -98,7 +98,7 @@ class Reads:
         if not batcher.is_scheduled:
             self._opened_at = self.now()
         record = pack_read(op, sequence, body, flags, user, address)
-        table[sequence] = new_pending(call, record, self._opened_at)
+        table[sequence] = Pending(call, record, self._opened_at)
         self._records.append(record)
         self.next_sequence = sequence + 1
         if not batcher.is_scheduled:

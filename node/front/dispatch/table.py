@@ -11,29 +11,19 @@ from kvorum.node.links.requests import OP_OFFSET
 NO_TIMEOUT_OPS: Final = ops.having(ops.NO_TIMEOUT)
 
 
-@dataclass(slots=True, init=False)
+@dataclass(slots=True)
 class Pending:
     """The response goes to `call`. `record` is the packed request, or empty if it was forwarded."""
 
     call: Any
     record: bytes
     arrived_at: float
-    is_accepted: bool
+    is_accepted: bool = False
     """Apply has reported that the response will follow, however long that takes."""
 
     @property
     def op(self) -> int:
         return self.record[OP_OFFSET]
-
-
-def new_pending(call: object, record: bytes, arrived_at: float) -> Pending:
-    """Every request makes one, and Python 3.11 calls a function at half the cost of an `__init__`."""
-    pending = Pending()
-    pending.call = call
-    pending.record = record
-    pending.arrived_at = arrived_at
-    pending.is_accepted = False
-    return pending
 
 
 CallTable = dict[int, Pending]

@@ -31,11 +31,6 @@ from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
 from kvorum.pb.rpc_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from kvorum.pb.usage_pb2 import UsageRequest
 
-# Looking up a member of an enumeration is slow in Python 3.11.
-RANGE: Final = Op.RANGE
-TXN: Final = Op.TXN
-
-
 INVALID_GROUPING: Final = Status(
     errors.Code.INVALID_ARGUMENT,
     f"kvorum: the depth is at most {MAX_DEPTH}, and the separator at most {MAX_SEPARATOR_BYTES} bytes",
@@ -105,7 +100,7 @@ def handlers(member: Member) -> dict[str, Handler]:
 
     def range_(call: ServerCall, caller: Caller, message: bytes) -> None:
         # Not parsed here: apply validates it and decides whether it needs a read index.
-        calls.read(call, RANGE, message, DEFERRABLE, caller.user)
+        calls.read(call, Op.RANGE, message, DEFERRABLE, caller.user)
 
     def proposal_handler(message_type: Any, check_fields: Callable[[Any], None], op: Op) -> Handler:
 
@@ -126,7 +121,7 @@ def handlers(member: Member) -> dict[str, Handler]:
 
     def txn(call: ServerCall, caller: Caller, message: bytes) -> None:
         if parse_guarded_put(message) and limits.max_txn_ops > 0 and not is_too_large(limits, message):
-            calls.propose(call, TXN, message, caller.user)
+            calls.propose(call, Op.TXN, message, caller.user)
         elif (share := member.time_share) is None:
             for _ in check_and_send_txn(call, caller, message):
                 pass
@@ -148,7 +143,7 @@ def handlers(member: Member) -> dict[str, Handler]:
             elif is_too_large(limits, message):
                 call.fail(*errors.REQUEST_TOO_LARGE)
             else:
-                calls.propose(call, TXN, message, caller.user)
+                calls.propose(call, Op.TXN, message, caller.user)
 
     def usage(call: ServerCall, caller: Caller, message: bytes, request: UsageRequest) -> None:
         if not request.key:

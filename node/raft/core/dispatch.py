@@ -144,4 +144,4 @@ _STEP_ANY_ROLE: Final[Mapping[MessageType, Callable[[Raft, Message], None]]] = {
     MessageType.VOTE: election.step_vote,
     MessageType.PRE_VOTE: election.step_vote,
 }
-"""Handlers shared by all roles. A table, because an enum member lookup takes 0.1 us in Python 3.11."""
+"""Handlers shared by all roles."""

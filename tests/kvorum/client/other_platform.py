@@ -51,15 +51,14 @@ async def connect_like_proactor(loop, factory, *arguments, **options):
 def imitate(platform):
     for name in PRELOADED.split():
         import_module(name)
-    asyncio.new_event_loop().close()  # Python 3.14 selects the platform's event loop at its first use.
+    asyncio.new_event_loop().close()  # asyncio selects the platform's event loop at its first use.
     pair = socket.socketpair
     socket.socketpair = lambda family=socket.AF_UNIX: pair(family)
     is_windows = platform == "win32"
     for module, names in [*LINUX.items(), *(POSIX.items() if is_windows else ())]:
         for name in names.split():
             vars(module).pop(name, None)
-    if hasattr(os, "process_cpu_count"):  # Python defines it like this where `sched_getaffinity` is missing.
-        os.process_cpu_count = os.cpu_count
+    os.process_cpu_count = os.cpu_count  # Python defines it like this where `sched_getaffinity` is missing.
     sys.modules.update(dict.fromkeys(["uvloop", "rocksdict", "zmq", "multiprocess", "bcrypt"]))
     if is_windows:
         sys.modules.update(dict.fromkeys(["termios", "tty", "fcntl", "resource", "pwd", "grp"]))

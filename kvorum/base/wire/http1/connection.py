@@ -66,14 +66,7 @@ class Pause(IntEnum):
     """Too many pipelined bytes wait for the open exchange."""
 
 
-# Each request compares these. On Python 3.11, reading a member from its enum costs a call.
-_SERVING: Final = State.SERVING
-_DRAINING: Final = State.DRAINING
-_UPGRADED: Final = State.UPGRADED
-_LINGERING: Final = State.LINGERING
-_ACTIVE: Final = (_SERVING, _DRAINING)
-_IDLE: Final = Input.IDLE
-_BODY: Final = Pause.BODY
+_ACTIVE: Final = (State.SERVING, State.DRAINING)
 
 _NO_PROTOCOL: Final = asyncio.Protocol()
 
@@ -103,8 +96,8 @@ class Http1Connection(asyncio.Protocol):
         self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.http1_header_bytes)
         self._loop = asyncio.get_running_loop()
         self._time = self._loop.time
-        self._state: State = _SERVING
-        self._input: Input = _IDLE
+        self._state: State = State.SERVING
+        self._input: Input = Input.IDLE
         self._pauses: set[Pause] = set()
         self._exchange: Http1Exchange | None = None
         self._output = OutputBuffer(transport, self._loop)
@@ -132,10 +125,10 @@ class Http1Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if self._state not in _ACTIVE:
-            if self._state is _UPGRADED:
+            if self._state is State.UPGRADED:
                 self._upgraded_protocol.data_received(data)
             return
-        if self._input is _IDLE:
+        if self._input is Input.IDLE:
             if self._exchange is None and not self.congested and len(data) <= self._limits.http1_body_bytes:
                 request = simple.parse(data, self._limits.http1_header_bytes)
                 if request is not None:
@@ -150,9 +143,9 @@ class Http1Connection(asyncio.Protocol):
         self._pump()
 
     def eof_received(self) -> bool:
-        if self._state is _UPGRADED:
+        if self._state is State.UPGRADED:
             return bool(self._upgraded_protocol.eof_received())
-        if self._state is _LINGERING:
+        if self._state is State.LINGERING:
             return False
         self._input = Input.ENDED
         self._pump()
@@ -174,24 +167,24 @@ class Http1Connection(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self.congested = True
-        if self._state is _UPGRADED:
+        if self._state is State.UPGRADED:
             self._upgraded_protocol.pause_writing()
 
     def resume_writing(self) -> None:
         self.congested = False
-        if self._state is _UPGRADED:
+        if self._state is State.UPGRADED:
             self._upgraded_protocol.resume_writing()
         exchange = self._exchange
         if exchange is not None and exchange.on_writable is not None:
             exchange.on_writable()
-        elif exchange is None and self._input is not _IDLE:
+        elif exchange is None and self._input is not Input.IDLE:
             self._pump()
 
     # From the server.
 
     def tick(self, now: float) -> None:
         """Checks timeouts; called about once a second."""
-        if self._state is _LINGERING:
+        if self._state is State.LINGERING:
             if now > self._linger_until and self._linger.is_over(self._transport, now, self.calls):
                 self._transport.abort()
         elif self._state in _ACTIVE and self._has_timed_out(now):
@@ -210,7 +203,7 @@ class Http1Connection(asyncio.Protocol):
         """Closes the connection once the open exchange has finished. An upgraded connection stays open."""
         if self._state not in _ACTIVE:
             return
-        self._state = _DRAINING
+        self._state = State.DRAINING
         if self._exchange is None:
             self._output.flush()
             if self._transport.get_write_buffer_size():
@@ -226,7 +219,7 @@ class Http1Connection(asyncio.Protocol):
     def deny(self, status: Status) -> None:
         """Rejects all further requests. An open response cannot change its status, so it is aborted."""
         self.peer.session.denial = status
-        if self._exchange is not None or self._state is _UPGRADED:
+        if self._exchange is not None or self._state is State.UPGRADED:
             self.abort()
 
     def cancel_denied_streams(self) -> None:
@@ -234,7 +227,7 @@ class Http1Connection(asyncio.Protocol):
         would outlast the retirement."""
         exchange = self._exchange
         denied = self.peer.session.denied_authorities
-        if self._state is _UPGRADED or (exchange and (field_value(exchange.headers, b"host") or "") in denied):
+        if self._state is State.UPGRADED or (exchange and (field_value(exchange.headers, b"host") or "") in denied):
             self.abort()
 
     @property
@@ -256,8 +249,8 @@ class Http1Connection(asyncio.Protocol):
         """Sends a whole response and finishes the exchange, if it is simple and the connection has nothing else to do.
         Otherwise it has no effect, and returns False."""
         if (
-            self._input is not _IDLE
-            or self._state is not _SERVING
+            self._input is not Input.IDLE
+            or self._state is not State.SERVING
             or self.congested
             or self._output.pieces
             or self._pauses
@@ -276,10 +269,10 @@ class Http1Connection(asyncio.Protocol):
         self._output.owner_flushes = is_whole
         # If too much is left to discard, the client must not send another request on this connection.
         abandons_body = is_whole and self._unread_bytes > self._limits.http1_body_bytes
-        is_last = self._state is _DRAINING or abandons_body
+        is_last = self._state is State.DRAINING or abandons_body
         must_close = self._writer.write_head(status, headers, is_whole=is_whole, is_last=is_last)
-        if must_close and self._state is _SERVING:
-            self._state = _DRAINING
+        if must_close and self._state is State.SERVING:
+            self._state = State.DRAINING
 
     def send_chunk(self, chunk: bytes) -> None:
         exchange = self._exchange
@@ -299,12 +292,12 @@ class Http1Connection(asyncio.Protocol):
         self._exchange = None
         if exchange.whole_body is not None:  # otherwise `_step` does this, once h11 has read the whole request
             self._waiting_since = self._time()
-            if self._state is _DRAINING:
+            if self._state is State.DRAINING:
                 self._close()
         self._discarded_bytes = 0
-        if _BODY in self._pauses:
+        if Pause.BODY in self._pauses:
             self.resume_body()
-        if self._input is not _IDLE:
+        if self._input is not Input.IDLE:
             self._pump()
 
     def switch(self, headers: Headers, protocol: asyncio.Protocol) -> None:
@@ -315,7 +308,7 @@ class Http1Connection(asyncio.Protocol):
             connection.next_event()  # the end of the empty body
         self._h11_writer.write_interim(101, headers)
         self._output.flush()
-        self._state = _UPGRADED
+        self._state = State.UPGRADED
         self._upgraded_protocol = protocol
         self._end_all_pauses()  # data that was pipelined behind an earlier request may have caused one
         protocol.connection_made(self._transport)
@@ -326,10 +319,10 @@ class Http1Connection(asyncio.Protocol):
             protocol.data_received(trailing_data)
 
     def pause_body(self) -> None:
-        self._begin_pause(_BODY)
+        self._begin_pause(Pause.BODY)
 
     def resume_body(self) -> None:
-        self._end_pause(_BODY)
+        self._end_pause(Pause.BODY)
         self._waiting_since = self._time()
         self._pump()
 
@@ -370,7 +363,7 @@ class Http1Connection(asyncio.Protocol):
 
     def _waits_for_body(self) -> bool:
         exchange = self._exchange
-        return exchange is not None and exchange.reads_body and _BODY not in self._pauses and self._is_body_incomplete()
+        return exchange is not None and exchange.reads_body and Pause.BODY not in self._pauses and self._is_body_incomplete()
 
     def _pump(self) -> None:
         """Processes input for as long as the exchange accepts it. A handler's call from within does nothing."""
@@ -385,7 +378,7 @@ class Http1Connection(asyncio.Protocol):
             self._reject(error.error_status_hint, str(error))
         finally:
             self._is_pumping = False
-        if self._state is _UPGRADED or self._input is _IDLE:
+        if self._state is State.UPGRADED or self._input is Input.IDLE:
             return
         if self._input is Input.ENDED:
             self._close_if_served()
@@ -396,7 +389,7 @@ class Http1Connection(asyncio.Protocol):
         """Lets requests bypass h11 again once it is empty, and pauses reading while it holds too much."""
         buffered_bytes = len(self._h11.trailing_data[0])
         if not buffered_bytes and self._h11.their_state is h11.IDLE and self._h11.our_state is h11.IDLE:
-            self._input = _IDLE
+            self._input = Input.IDLE
         if buffered_bytes > _PIPELINED_BYTES:
             self._begin_pause(Pause.PIPELINE)
         elif self._pauses:
@@ -416,13 +409,13 @@ class Http1Connection(asyncio.Protocol):
     def _step(self) -> bool:
         """Processes one event. Returns False if no progress is possible now."""
         exchange = self._exchange
-        if _BODY in self._pauses:
+        if Pause.BODY in self._pauses:
             return False
         if exchange is not None and exchange.whole_body is not None:
             return self._deliver_simple_body(exchange)
         connection = self._h11
         is_cycle_done = exchange is None and connection.our_state is h11.DONE and connection.their_state is h11.DONE
-        if connection.our_state in (h11.MUST_CLOSE, h11.CLOSED) or (is_cycle_done and self._state is _DRAINING):
+        if connection.our_state in (h11.MUST_CLOSE, h11.CLOSED) or (is_cycle_done and self._state is State.DRAINING):
             self._close()
             return False
         if is_cycle_done:
@@ -511,7 +504,7 @@ class Http1Connection(asyncio.Protocol):
             return
         self._output.flush()
         if self._transport.can_write_eof() and self._input is not Input.ENDED:
-            self._state = _LINGERING
+            self._state = State.LINGERING
             self._linger_until = self._time() + _CLOSE_LINGER_S
             self._end_all_pauses()
             self._transport.write_eof()

@@ -17,7 +17,6 @@ REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 
 _MAX_HEAD_BYTES: Final = 4096
 _FIELD: Final = rb"([-_0-9a-zA-Z]+): ([!-~][ -~]*+)(?<! )\r\n"
-# The group must not be possessive: Python 3.11.2 then keeps part of a field that has failed to match.
 _HEAD: Final = re.compile(rb"(GET|PUT|POST|DELETE) (/[!-~]*+) HTTP/1\.1\r\n((?:%b)+)\r\n" % _FIELD)
 _FIELDS: Final = re.compile(_FIELD)
 _H11_ONLY_FIELDS: Final = frozenset((b"transfer-encoding", b"expect", b"upgrade"))

@@ -121,8 +121,8 @@ class GuardedSocket(_Socket):
     def recv(self, buflen: int = 1024, flags: int = 0) -> bytes:
         """Closes a socket that was reset before its handshake.
 
-        `wrap_socket` detects such a reset with this call, and in Python 3.11.7 raises it without closing the socket,
-        which the caller then cannot reach.
+        `wrap_socket` detects such a reset with this call, and under gevent raises it without closing the socket, which
+        the caller then cannot reach.
         """
         try:
             return super().recv(buflen, flags)
@@ -331,7 +331,7 @@ def issuers_of(session: ssl.SSLObject, certificate: bytes) -> Issuers | None:
 
 
 def _private_chain(session: ssl.SSLObject | ssl.SSLSocket, method: str) -> Sequence[Any] | None:
-    """None if the private method is missing or has changed. The public ones need Python 3.13 and return DER."""
+    """None if the private method is missing or has changed. The public ones return only DER."""
     if (get_chain := getattr(getattr(session, "_sslobj", None), method, None)) is None:
         return None
     chain: Sequence[Any] = get_chain() or ()

@@ -30,7 +30,7 @@ def used_session(listener, dialer, bios):
     return server
 
 
-@pytest.mark.smoke  # The smoke tests also run on the newest Python, and on the archive's.
+@pytest.mark.smoke  # The smoke tests also run on the archive's Python.
 @pytest.mark.skipif(not hasattr(LIBC, "mallinfo2"), reason="needs glibc 2.33")
 def test_charge_for_a_connection_is_near_the_size_of_its_mtls_session(tmp_path):
     ca = Authority(tmp_path, "ours")

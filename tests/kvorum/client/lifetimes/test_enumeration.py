@@ -237,13 +237,10 @@ def test_blocking_recipe_interrupted_at_each_line_leaves_nothing_and_works_again
             assert not db._pool.is_busy
             assert db.put("any", "").revision
 
-    # Python 3.11 raises KeyError if it collects a coroutine that never started while it builds a named tuple.
-    gc.disable()
     try:
         run(Point(-1))  # imports are not interrupted
         at_each_point(run, kind, stride)
     finally:
         gc.collect()
-        gc.enable()
     for error in in_finalizers:
         raise error
