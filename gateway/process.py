@@ -3,6 +3,8 @@
 It uses epoll directly instead of asyncio, so an event costs one dict lookup and two system calls.
 """
 
+from __future__ import annotations
+
 import math
 import os
 import random
@@ -95,8 +97,8 @@ class Gateway:
         on_ready: Callable[[], None],
         on_stopping: Callable[[], None],
         now: Callable[[], float] = time.monotonic,
-        prober: "Prober | None" = None,
-        metrics: "MetricsServer | None" = None,
+        prober: Prober | None = None,
+        metrics: MetricsServer | None = None,
         on_tick: Callable[[float], None] = lambda _now_s: None,
     ) -> None:
         """With a `prober`, clients wait for a ready member of the active cluster."""

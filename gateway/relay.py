@@ -11,6 +11,8 @@ On a host without a working splice, all data is copied through memory.
 Half-closes and resets are propagated.
 """
 
+from __future__ import annotations
+
 import fcntl
 import os
 import select
@@ -92,7 +94,7 @@ class Side:
         "write_closed",
     )
 
-    peer: "Side"
+    peer: Side
 
     def __init__(self, sock: socket.socket, traffic: Traffic, read_count: ByteCount) -> None:
         self.sock = sock
@@ -420,7 +422,7 @@ def _can_splice() -> bool:
             while len(received) < sent and (chunk := sock.recv(sent)):
                 received += chunk
             return received == data[:sent]
-    except (AttributeError, OSError):  # Copying is always correct, also if only the loopback interface is missing.
+    except AttributeError, OSError:  # Copying is always correct, also if only the loopback interface is missing.
         return False
     finally:
         _close_pipe(pipe)

@@ -216,7 +216,7 @@ def independent_rounds(
                 print(failures[-1], file=sys.stderr)
 
 
-def all_rounds(args: argparse.Namespace, sizes: Sizes, failures: list[str]) -> Generator[tuple[str, Round], None, None]:
+def all_rounds(args: argparse.Namespace, sizes: Sizes, failures: list[str]) -> Generator[tuple[str, Round]]:
     run_load = h2load if args.generator == "h2load" else run_builtin_load
     benches: dict[str, Callable[[], AbstractContextManager[AnyBench]]] = {
         "link": lambda: link_bench(sizes),

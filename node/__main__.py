@@ -29,12 +29,12 @@ from kvorum.base.net.listeners import ListenFailed
 from kvorum.base.net.resolver import Resolver
 from kvorum.base.runtime import requirements
 from kvorum.base.runtime.exit import (
+    STORE_PACKAGE,
     PermanentFailure,
     StartFailed,
     exit_by_signal,
     failure_code,
     is_permanent,
-    STORE_PACKAGE,
     missing_package_message,
 )
 from kvorum.base.runtime.pinned_code import pin_code
@@ -62,7 +62,6 @@ from kvorum.node.start.bootstrap import RemoteLookups, RemoteOptions
 from kvorum.node.start.discovery import discover
 from kvorum.node.start.first_start import ClusterFull
 from kvorum.node.start.interrupt import Interrupted
-
 
 TRACING_PACKAGES: Final = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.proto.grpc")
 """The packages of the `tracing` extra."""

@@ -127,7 +127,7 @@ class _Intervals:
         self._starts[first:last] = [start]
         self._ends[first:last] = [end]
 
-    def update(self, other: "_Intervals") -> None:
+    def update(self, other: _Intervals) -> None:
         for start, end in zip(other._starts, other._ends, strict=True):
             self.add(start, end)
 

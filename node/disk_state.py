@@ -108,7 +108,7 @@ def _candidate_id(config: Config) -> int:
     path = Path(config.data_dir, CANDIDATE)
     try:
         return int(orjson.loads(path.read_bytes())["id"], 16)
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, KeyError, TypeError:
         return 0
     except OSError as error:
         text = datadir.format_syscall_error("open", path, error)

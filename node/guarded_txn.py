@@ -41,7 +41,7 @@ def parse_guarded_put(request: bytes) -> GuardedPut | None:
         lease = 0
         if offset < end:
             lease, offset = _read_varint_field(request, offset, 0x18)
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         return None
     if offset != end or (end != len(request) and request[end:] != _ELSE_GET[key_bytes] + key_field):
         return None

@@ -55,7 +55,7 @@ def read_identity(data_dir: str) -> MemberIdentity | None:
         return None
     except OSError as error:
         raise DataDirError(f"cannot access data directory: {format_syscall_error('open', path, error)}") from None
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise DataDirError(f"{path} is damaged: expected the member ID and cluster ID") from None
 
 

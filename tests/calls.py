@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 import grpc
 from google.protobuf.message import Message
@@ -18,9 +18,6 @@ from kvorum.pb.rpc_pb2 import LeaseKeepAliveRequest, LeaseKeepAliveResponse, Wat
 from tests.waiting import DEADLINE_S
 
 Metadata = Sequence[tuple[str, str]]
-Request = TypeVar("Request", bound=Message)
-Reply = TypeVar("Reply", bound=Message)
-T = TypeVar("T")
 Methods = dict[type[Message], tuple[str, type[Message]]]
 
 
@@ -47,7 +44,7 @@ def status_of(error: grpc.RpcError) -> Status:
     return Status(Code(error.code().value[0]), error.details() or "")
 
 
-class Stream(Generic[Request, Reply]):
+class Stream[Request: Message, Reply: Message]:
     """A bidirectional call: `send` requests, `wait` on the list of all replies so far, `close` to cancel it."""
 
     def __init__(self, method: Callable[..., Any], metadata: Metadata = ()) -> None:
@@ -79,7 +76,7 @@ class Stream(Generic[Request, Reply]):
         """Closes the request side; replies still arrive."""
         self._requests.put(None)
 
-    def wait(self, predicate: Callable[[list[Reply]], T], timeout_s: float = DEADLINE_S) -> T:
+    def wait[T](self, predicate: Callable[[list[Reply]], T], timeout_s: float = DEADLINE_S) -> T:
         """The first true result of `predicate(replies)`; raises if the stream closes or the timeout expires first."""
         with self._changed:
             deadline = time.monotonic() + timeout_s

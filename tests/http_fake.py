@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import orjson
 from google.protobuf.message import Message
@@ -12,8 +12,6 @@ from google.protobuf.message import Message
 from kvorum.base.wire.exchange import Fields
 from kvorum.base.wire.grpc.server_connection import CancelReason
 from kvorum.base.wire.peer import Peer
-
-T = TypeVar("T")
 
 
 class FakeExchange:
@@ -169,7 +167,7 @@ class FakeTransport:
         self.aborted = True
 
 
-def run_inline(work: Callable[[], T], done: Callable[[T], None]) -> None:
+def run_inline[T](work: Callable[[], T], done: Callable[[T], None]) -> None:
     """Stands in for a worker thread, and runs the job at once."""
     done(work())
 
@@ -180,7 +178,7 @@ class ManualThread:
     def __init__(self) -> None:
         self.pending: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
 
-    def run(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
+    def run[T](self, work: Callable[[], T], done: Callable[[T], None]) -> None:
         self.pending.append((work, done))
 
     def run_next(self) -> None:

@@ -170,7 +170,7 @@ class MemoryLinks(Links):
         self._init_streams()
 
     @classmethod
-    def connect(cls, *processes: int) -> list["MemoryLinks"]:
+    def connect(cls, *processes: int) -> list[MemoryLinks]:
         peers = [cls(process) for process in processes]
         for links in peers:
             links._out = {peer.process: peer._data.sender(links.process) for peer in peers}

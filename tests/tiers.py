@@ -79,12 +79,12 @@ class Tiers:
                 item.add_marker(pytest.mark.skip(reason="needs root: make test-root"))
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_setup(self, item: pytest.Item) -> Generator[None, None, None]:
+    def pytest_runtest_setup(self, item: pytest.Item) -> Generator[None]:
         self._started_before = fork_server.started_processes
         return (yield)
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, None, None]:
+    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
         result = yield
         if fork_server.started_processes != self._started_before and not may_start_processes(item):
             pytest.fail("the test started a process, so it needs the marker `live` or `timed`", pytrace=False)

@@ -17,13 +17,11 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import uvloop
 
 from tests.waiting import DEADLINE_S
-
-Result = TypeVar("Result")
 
 TICK_S = 0.001
 
@@ -140,7 +138,7 @@ def virtual_runner(loop: str) -> Iterator[asyncio.Runner]:
         yield runner
 
 
-def run(test: Callable[[], Awaitable[Result]], loop: str = "asyncio") -> Result:
+def run[Result](test: Callable[[], Awaitable[Result]], loop: str = "asyncio") -> Result:
     """Runs a test on virtual time. It fails if it hangs, or if an exception reaches the loop's handler."""
     errors: list[dict[str, Any]] = []
 

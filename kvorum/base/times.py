@@ -75,7 +75,7 @@ def parse_time_ms(text: str, now_ms: int) -> int:
             return now_ms - parse_period_ms(re.sub(r"(?i) ?ago$", "", words))
         moment = _parse_clock_time(words.lower(), _EPOCH + now_ms * _MILLISECOND)
         early, late = (moment.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise ValueError(f"{text!r} is not a time: use {TIME_FORMS}") from None
     if early != late:
         raise ValueError(f"local clocks changed at {text!r}: add the offset from UTC, such as +01:00")

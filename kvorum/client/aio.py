@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Self
 
 from google.protobuf.message import Message
 
@@ -32,11 +32,6 @@ if TYPE_CHECKING:
     from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
     from kvorum.client.recipes.stm import AsyncAttempt, Level
     from kvorum.client.watch import AsyncWatch, AsyncWatchReplies
-
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
-T = TypeVar("T")
-P = ParamSpec("P")
 
 
 class AsyncClient(KeyCalls, ClusterCalls, AuthCalls, KeyspaceCalls):
@@ -247,7 +242,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls, KeyspaceCalls):
 
         return AsyncPriorityQueue(self._core, name)
 
-    def atomic(
+    def atomic[**P, T](
         self, function: Callable[Concatenate[AsyncAttempt, P], Awaitable[T]], *, level: Level = "snapshot"
     ) -> Callable[P, Coroutine[Any, Any, T]]:
         """Make a function a transaction (STM). Its reads and writes through its first argument commit atomically. It is
@@ -298,11 +293,13 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls, KeyspaceCalls):
 
     # Raw protobuf calls.
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         """Send any unary request: `await db.call(api.RANGE, RangeRequest(key=b"a"))`. `endpoint` selects the member."""
         return await self._core.call(method, request, endpoint=endpoint, timeout=timeout)
 
-    def replies(
+    def replies[Q: Message, R: Message](
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
         """Yield the responses of a server-streaming call, such as `api.SNAPSHOT`."""

@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from google.protobuf.message import Message
 
 from kvorum.base.protocol import methods as paths
 from kvorum.pb import rpc_pb2 as rpc
 
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
-
-class Method(NamedTuple, Generic[Q, R]):
+class Method[Q: Message, R: Message](NamedTuple):
     """A unary method."""
 
     path: str
@@ -21,7 +18,7 @@ class Method(NamedTuple, Generic[Q, R]):
     reply: type[R]
 
 
-class StreamingMethod(NamedTuple, Generic[Q, R]):
+class StreamingMethod[Q: Message, R: Message](NamedTuple):
     """A server-streaming method."""
 
     path: str

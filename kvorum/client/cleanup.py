@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum.client.exceptions import Closed, EtcdError
 from kvorum.client.interfaces import Deadline
 from kvorum.client.settings import log
 from kvorum.errors import Code
-
-T = TypeVar("T")
 
 CLEANUP_TIMEOUT_S: Final = 2.0
 """How long closing a client waits for its cleanup."""
@@ -26,7 +24,7 @@ class Cleanup:
         """Called when the client starts to close, while it can still send requests."""
         self.is_closing = False
 
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs it in a task of its own. To wait without cancelling that, use `result_of`."""
         task = asyncio.get_running_loop().create_task(coroutine)
         self._tasks.add(task)
@@ -53,7 +51,7 @@ class Cleanup:
             task.cancel()
 
 
-async def result_of(task: asyncio.Task[T]) -> T:
+async def result_of[T](task: asyncio.Task[T]) -> T:
     """The result of a task that continues if the caller is cancelled. Raises Closed if the task was cancelled."""
     if not task.done():
         await asyncio.wait([task])

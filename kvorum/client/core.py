@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from math import inf
 from types import EllipsisType
 
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from kvorum.base.protocol.methods import AUTHENTICATE, IDEMPOTENT, KEEP_ALIVE
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints, parse_endpoint
@@ -24,7 +24,7 @@ from kvorum.base.wire.client import Call, Channel, RpcError
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields
 from kvorum.base.wire.grpc.client_connection import DEADLINE_TEXT
 from kvorum.client import forks
-from kvorum.client.api import Method, Q, R, StreamingMethod
+from kvorum.client.api import Method, StreamingMethod
 from kvorum.client.cleanup import Cleanup
 from kvorum.client.credentials import LEADERLESS_METHODS
 from kvorum.client.exceptions import (
@@ -144,7 +144,9 @@ class Core:
 
     # Unary calls.
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         path = method.path
         message = request.SerializeToString()
         forks.check()
@@ -266,7 +268,7 @@ class Core:
         channel = self.channel()
         return channel.open(path, handler, self._credentials.metadata), channel.address
 
-    async def replies(
+    async def replies[Q: Message, R: Message](
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
         """Yield a call's responses; raises EtcdError. Until the first arrives, each endpoint may be tried once."""

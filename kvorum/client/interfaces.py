@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import EllipsisType
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol
 
 from google.protobuf.message import Message
 
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from kvorum.client.api import Method, StreamingMethod
     from kvorum.pb import rpc_pb2 as rpc
 
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 EventObserver = Callable[[int, int], None]
 """Gets the revision and value size of each watch event, at the moment when the watch's reader gets the event."""
@@ -76,7 +74,9 @@ class UnaryCore(Protocol):
     def resolve_timeout(self, timeout: Timeout) -> float | None:
         """A call's timeout in seconds, with the default applied."""
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         """Send a unary request, to `endpoint` if one is given. Raises EtcdError."""
 
     async def log_in(self, timeout_s: float | None) -> None:
@@ -85,7 +85,7 @@ class UnaryCore(Protocol):
     async def renew(self, lease: int, timeout: Timeout) -> rpc.LeaseKeepAliveResponse:
         """Renew a lease once; the reply's TTL is 0 when the lease is gone."""
 
-    def replies(
+    def replies[Q: Message, R: Message](
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
         """The replies to one request; raises EtcdError."""
@@ -129,7 +129,7 @@ class StreamingCore(Protocol):
     @property
     def token(self) -> str | None: ...
 
-    async def call(self, method: Method[Q, R], request: Q) -> R:
+    async def call[Q: Message, R: Message](self, method: Method[Q, R], request: Q) -> R:
         """Sends a unary request. Raises EtcdError."""
 
     async def stream(self, path: str) -> OpenCall:

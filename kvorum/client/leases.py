@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from google.protobuf.message import DecodeError
 
@@ -33,8 +33,6 @@ from kvorum.client.settings import log
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 
-T = TypeVar("T")
-
 BACKOFF: Final = Backoff(0.02, 0.5)
 """The backoff before the stream is reopened: none after a working stream, then doubled, with jitter."""
 
@@ -50,7 +48,7 @@ async def revoke_before_expiry(core: Core, lease: int, ttl: int) -> None:
             return await revoke(core, lease)
         except LeaseNotFound:
             return None
-        except (Unavailable, TimedOut, Busy):
+        except Unavailable, TimedOut, Busy:
             if expiry.is_expired:
                 return None
         backoff_s = BACKOFF.after(backoff_s)
@@ -200,7 +198,7 @@ class AsyncLease(forks.Checked):
             else:
                 log().warning("lease %x could not be revoked in time: retrying until it expires", self.id)
 
-    async def _while_alive(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _while_alive[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Runs the work. If the lease is lost first, discards the lease and raises LeaseNotFound."""
         task = asyncio.create_task(work())
 

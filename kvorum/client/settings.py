@@ -1,5 +1,7 @@
 """A client's validated settings: endpoints, TLS, credentials and timeouts."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -34,7 +36,7 @@ class TLS(NamedTuple):
     verify: bool = True
     """False skips verification of the server. Only for tests."""
 
-    def context(self) -> "ssl.SSLContext":
+    def context(self) -> ssl.SSLContext:
         """The SSL context. Raises OSError for an unusable file, and ValueError for only one of certificate and key."""
         from kvorum.base.wire.tls import Reloadable, ReloadingContext, client_context
         from kvorum.base.wire.tls.causes import CLIENT
@@ -55,7 +57,7 @@ class TLS(NamedTuple):
 class Settings:
     """One client's settings. Raises ValueError for conflicting arguments, and OSError for an unusable TLS file."""
 
-    observer: "Observer | None" = None
+    observer: Observer | None = None
     first_endpoint: Endpoint | None = None
     authority = ""
     """With `observer` and `first_endpoint`, set by load tests. Only the event loop's core uses them."""
@@ -102,7 +104,7 @@ class Settings:
         if not secure and (user is not None or token is not None or keyspace_user is not None):
             log().warning("credentials are sent in plain text, without TLS")
 
-    def for_new_client(self) -> "Settings":
+    def for_new_client(self) -> Settings:
         """A copy that logs in separately. It shares the TLS context, which is slow to load and large."""
         from copy import copy
 
@@ -110,7 +112,7 @@ class Settings:
         settings.credentials, settings._operator_credentials = copy(self.credentials), copy(self._operator_credentials)
         return settings
 
-    def as_operator(self) -> "Settings":
+    def as_operator(self) -> Settings:
         """The same cluster, without the keyspace."""
         from copy import copy
 
@@ -143,7 +145,7 @@ class PythonLog:
         log().warning("%s %s", msg, fields)
 
 
-def log() -> "logging.Logger":
+def log() -> logging.Logger:
     """The client's logger. It prints nothing unless the program configures logging."""
     import logging
 

@@ -12,7 +12,7 @@ from functools import partial
 from itertools import groupby
 from math import inf
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from google.protobuf.message import DecodeError
 
@@ -44,7 +44,6 @@ from kvorum.pb import rpc_pb2 as rpc
 if TYPE_CHECKING:
     from kvorum.client.interfaces import EventObserver, OpenCall, StreamingCore
 
-T = TypeVar("T")
 
 BACKOFF: Final = Backoff(0.02, 1.0)
 """The backoff before a stream is reopened: none the first time, then doubled, with jitter."""
@@ -186,7 +185,7 @@ class AsyncWatchReplies:
                         observe(event.kv.mod_revision, len(event.kv.value))
             return reply
 
-    async def within(self, wanted: Callable[[], Coroutine[Any, Any, T]], timeout: float | None) -> T:
+    async def within[T](self, wanted: Callable[[], Coroutine[Any, Any, T]], timeout: float | None) -> T:
         """Await it with a timeout. Raises Timeout."""
         try:
             async with self._core.timeout_after(timeout):
@@ -372,7 +371,7 @@ class AsyncWatchReplies:
             self._backoff_s = BACKOFF.after(self._backoff_s)
             try:
                 await self._try_open()
-            except (Unavailable, Timeout, Busy):
+            except Unavailable, Timeout, Busy:
                 self._cancel_stream()
                 if self._final_error is not None:
                     raise self._final_error from None
@@ -572,7 +571,7 @@ def append_changes(reply: rpc.WatchResponse, first_revision: int, changes: deque
         events = [event for event in events if event.item.mod_revision >= first_revision]
         revisions = [event.item.mod_revision for event in events]
     if len(set(revisions)) == len(revisions):  # nearly always: most writes are of one key
-        changes.extend(map(Change, revisions, zip(events, strict=False)))
+        changes.extend(map(Change, revisions, zip(events, strict=False), strict=True))
     else:
         for revision, changed in groupby(events, _revision_of):
             changes.append(Change(revision, tuple(changed)))

@@ -35,7 +35,7 @@ def read_client_certificate(
         problem = f" must hold one certificate that is not a CA's, not {len(leaves)}"
     except OSError as error:
         problem = f": {error.strerror}"
-    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         problem = " is not a certificate (PEM or DER)"
     raise CommandFailed(f"{error_prefix}{path}{problem}", EXIT_BAD_ARGUMENTS)
 
@@ -44,7 +44,7 @@ def read_common_name(path: Path) -> str:
     """For display only, so it is empty for a certificate that OpenSSL accepts and the stricter parser does not."""
     try:
         return _common_name(_read_chain(path)[0])
-    except (OSError, ValueError, IndexError, x509.InvalidVersion):
+    except OSError, ValueError, IndexError, x509.InvalidVersion:
         return ""
 
 

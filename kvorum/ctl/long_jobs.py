@@ -7,21 +7,19 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from itertools import islice
-from typing import Final, TypeVar, cast
+from typing import Final, cast
+
+from google.protobuf.message import Message
 
 from kvorum import AsyncClient, Busy, Compacted, EtcdError, NoSpace, Timeout, Unavailable, errors
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.limit_errors import names_rate_limit
 from kvorum.client import api
-from kvorum.client.api import Q, R
 from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeStreamResponse
 from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 USAGE: Final = api.Method(methods.USAGE, UsageRequest, UsageResponse)
 
@@ -76,7 +74,7 @@ async def _wait_out_any_outage(error: EtcdError) -> None:
     await asyncio.sleep(RETRY_DELAY_S)
 
 
-async def with_retries(
+async def with_retries[T](
     request: Callable[[], Awaitable[T]], policy: Callable[[EtcdError], Awaitable[None]] = _wait_out_any_outage
 ) -> T:
     """Makes an idempotent request until it succeeds. After each error, `policy` either pauses or raises it."""
@@ -87,12 +85,14 @@ async def with_retries(
             await policy(error)
 
 
-async def call(client: AsyncClient, method: api.Method[Q, R], request: Q, outage_s: float = OUTAGE_S) -> R:
+async def call[Q: Message, R: Message](
+    client: AsyncClient, method: api.Method[Q, R], request: Q, outage_s: float = OUTAGE_S
+) -> R:
     """Sends a request that is safe to repeat. A command's first call has no `outage_s`, so that it fails fast."""
     return await with_retries(lambda: client.call(method, request), Retries(outage_s).wait)
 
 
-async def map_concurrently(request: Callable[[K], Awaitable[T]], items: Iterable[K]) -> AsyncIterator[T]:
+async def map_concurrently[K, T](request: Callable[[K], Awaitable[T]], items: Iterable[K]) -> AsyncIterator[T]:
     """Makes a call for each item, MAX_IN_FLIGHT at a time, and yields the results in order."""
     remaining = iter(list(items))
     while batch := list(islice(remaining, MAX_IN_FLIGHT)):

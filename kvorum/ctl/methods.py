@@ -1,5 +1,7 @@
 """Finds the RPC for a kvorumctl request, without importing protobuf for common calls."""
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvorum.base.protocol.methods import BY_NAME
@@ -14,7 +16,7 @@ class PlainMethod(NamedTuple):
     reply: type[plain.Plain]
 
 
-def method_of(request: "Message") -> Any:
+def method_of(request: Message) -> Any:
     """The unary method for this request: a `kvorum.client.api.Method` or a `PlainMethod`."""
     if isinstance(request, plain.Plain):
         name = type(request).__name__.removesuffix("Request")

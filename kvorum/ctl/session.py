@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.base.cli.commands import (
     EXIT_BAD_ARGUMENTS,
@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from kvorum import AsyncClient, Client, EtcdError
     from kvorum.base.wire.limits import ClientLimits
 
-C = TypeVar("C")
 
 REQUEST_BYTES: Final = 2 * 1024 * 1024
 REPLY_BYTES: Final = 2**31 - 1
@@ -292,7 +291,7 @@ def client_kwargs(
     }
 
 
-def create_client(kind: type[C], kwargs: dict[str, Any]) -> C:
+def create_client[C](kind: type[C], kwargs: dict[str, Any]) -> C:
     """Create a client of this class. Raises CommandFailed for invalid settings."""
     try:
         return kind(**kwargs)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvorum.embed.process_group import TIMEOUT_S, wait_until
 from kvorum.embed.server import Server
@@ -12,12 +12,11 @@ from kvorum.embed.server import Server
 if TYPE_CHECKING:
     from kvorum import Client
 
-S = TypeVar("S", bound=Server)
 
 STATUS_TIMEOUT_S: Final = 1.0
 
 
-class ServerGroup(Generic[S]):
+class ServerGroup[S: Server]:
     """Servers that bootstrap one cluster at their first start."""
 
     def __init__(self, members: Iterable[S]) -> None:

@@ -8,8 +8,10 @@ from functools import partial
 from types import TracebackType
 from typing import IO, Any, Final, NamedTuple, Self
 
+from google.protobuf.message import Message
+
 from kvorum.client import api
-from kvorum.client.api import Method, Q, R
+from kvorum.client.api import Method
 from kvorum.client.blocking.client import Client
 from kvorum.client.blocking.watch import WatchReplies
 from kvorum.client.exceptions import EtcdError, InvalidRequest
@@ -126,7 +128,7 @@ class MultiEndpointEtcd3Client:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         self.close()
 
-    def _call(self, method: Method[Q, R], request: Q) -> R:
+    def _call[Q: Message, R: Message](self, method: Method[Q, R], request: Q) -> R:
         with translating():
             return self.db.call(method, request)
 
@@ -477,7 +479,7 @@ def client(
     return Etcd3Client(host, port, ca_cert, cert_key, cert_cert, timeout, user, password, grpc_options)
 
 
-def _set_options(request: type[Q], options: Mapping[str, Any]) -> dict[str, Any]:
+def _set_options[Q: Message](request: type[Q], options: Mapping[str, Any]) -> dict[str, Any]:
     """The options that are set. Raises TypeError for one that is not a request field."""
     for name in options:
         if name not in request.DESCRIPTOR.fields_by_name:

@@ -1,5 +1,7 @@
 """Collects the steps and notes of a plan, and leaves out every change that the machine already has."""
 
+from __future__ import annotations
+
 import copy
 import hashlib
 from enum import Enum, auto
@@ -47,7 +49,7 @@ class Changes:
         self.settings: list[SettingChange] = []
         self._earlier_steps: list[Step] = []
 
-    def draft(self) -> "Changes":
+    def draft(self) -> Changes:
         """Returns a view that sees the steps so far and shares the notes and settings, but collects its own steps."""
         draft = copy.copy(self)
         draft._earlier_steps = self._earlier_steps + self.steps

@@ -58,7 +58,7 @@ def _renew(changes: Changes, secret: ClusterSecret, paths: dict[str, str], owner
     pem = changes.read(paths["cert"]) or b""
     try:
         old, key = x509.load_pem_x509_certificate(pem), load_pem_private_key(changes.read(paths["key"]) or b"", None)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         pass  # A missing or damaged file is replaced.
     else:
         is_usable = old.issuer == signer.certificate.subject and old.public_key() == key.public_key()

@@ -170,7 +170,7 @@ def _copy_release(source: Path, path: Path) -> None:
     part.mkdir()
     try:
         copy_listed(source, part)
-    except (OSError, CommandFailed):  # On a full disk, the member needs the space back.
+    except OSError, CommandFailed:  # On a full disk, the member needs the space back.
         shutil.rmtree(part)
         raise
     run("sync", "--file-system", str(part))

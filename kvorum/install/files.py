@@ -184,7 +184,7 @@ def _replacement_problem(name: str, old: bytes, new: bytes) -> str:
             old_keys, new_keys = set(parse_keys(old).secrets), set(parse_keys(new).secrets)
             return "" if old_keys <= new_keys else "lacks a key of the installed file, which the backup may need"
         before, after = ClusterSecret.parse(old), ClusterSecret.parse(new)
-    except (BadSecret, ValueError):  # The new file has been validated, so the old one is missing or damaged.
+    except BadSecret, ValueError:  # The new file has been validated, so the old one is missing or damaged.
         return ""
     if (min(after.versions), after.rotation_stage) < (min(before.versions), before.rotation_stage):
         return _OUTDATED

@@ -1,5 +1,7 @@
 """The roles that a machine can have, and where their files are."""
 
+from __future__ import annotations
+
 import re
 from enum import Enum, auto
 from pathlib import PurePath
@@ -42,7 +44,7 @@ class Role(NamedTuple):
     settings_suffix: str = "env"
     is_server: bool = True
     """Whether `kvorum install` names it, and manages its settings."""
-    companions: tuple["Role", ...] = ()
+    companions: tuple[Role, ...] = ()
     """Their units are installed with it, and the operator enables them."""
     inputs: tuple[str, ...] = ()
     """The flags that name files which the server reads."""

@@ -63,7 +63,7 @@ def edit(data: bytes, values: Values) -> bytes:
         for name in changed:
             text = _set(text, name, values.get(name, ""))
         is_correct = read(text.encode()) == values
-    except (yaml.YAMLError, CommandFailed):
+    except yaml.YAMLError, CommandFailed:
         is_correct = False
     if not is_correct:  # The file may have aliases, or several documents.
         raise CommandFailed(f"cannot edit {MEMBER.settings_file} safely: change {', '.join(changed)} there yourself")

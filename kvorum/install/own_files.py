@@ -35,7 +35,7 @@ def read_sources(changes: Changes) -> dict[str, str]:
 def _read_map(changes: Changes, path: str) -> dict[str, str]:
     try:
         return dict(json.loads(changes.read(path) or b"{}"))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise CommandFailed(f"{path} is damaged: delete it, and name the files again") from None
 
 
@@ -63,7 +63,7 @@ def _is_pair(changes: Changes, name: str, key_name: str) -> bool:
     try:
         key = load_pem_private_key(normalize(changes.read(f"{DIRECTORY}/{key_name}") or b""), None)
         return load_leaf(changes.read(f"{DIRECTORY}/{name}") or b"").public_key() == key.public_key()
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return False
 
 

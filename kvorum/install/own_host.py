@@ -87,7 +87,7 @@ def _installed_credentials_lack(host: str) -> bool:
     installed = Path(PROXY.files_dir, "credentials", "proxy.pem")
     try:
         return not _is_valid_for(str(installed), host)
-    except (OSError, ValueError):  # It has none, or damaged ones.
+    except OSError, ValueError:  # It has none, or damaged ones.
         return False
 
 

@@ -1,5 +1,7 @@
 """Checks that a server's addresses belong to this machine, and are free once its running processes have stopped."""
 
+from __future__ import annotations
+
 import errno
 import os
 import socket
@@ -23,12 +25,12 @@ class Address(NamedTuple):
     host: str
     port: int
 
-    def covers(self, other: "Address") -> bool:
+    def covers(self, other: Address) -> bool:
         """Whether a listener here also takes the other's connections, so that the two cannot both listen."""
         is_wildcard = self.host == "::" or (self.host == "0.0.0.0" and ":" not in other.host)
         return self.port == other.port != 0 and (self.host == other.host or is_wildcard)
 
-    def overlaps(self, other: "Address") -> bool:
+    def overlaps(self, other: Address) -> bool:
         return self.covers(other) or other.covers(self)
 
 
@@ -104,7 +106,7 @@ def resolve(host: str) -> list[str]:
     """Returns the host's IP addresses, or none if it does not resolve."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return sorted({str(address[0]) for *_, address in found})
 

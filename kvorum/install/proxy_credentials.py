@@ -92,7 +92,7 @@ def _try_member(context: ssl.SSLContext, endpoint: Endpoint) -> Handshakes:
         return Handshakes()
     except ssl.SSLError as error:
         return Handshakes(rejections=[f"{endpoint.address}: {error.strerror or error}"])
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return Handshakes()
     finally:
         connection.close()

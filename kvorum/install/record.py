@@ -1,5 +1,7 @@
 """The installer's record of a role's last start, which shows a later run whether a restart is still due."""
 
+from __future__ import annotations
+
 import json
 from collections.abc import Mapping
 from enum import Enum, auto
@@ -30,7 +32,7 @@ class Progress(Enum):
     def has_unfinished_start(self) -> bool:
         return self in (Progress.STARTING, Progress.CHANGED_WHILE_STARTING)
 
-    def after_change(self) -> "Progress":
+    def after_change(self) -> Progress:
         return Progress.CHANGED_WHILE_STARTING if self.has_unfinished_start else Progress.CHANGED
 
 
@@ -51,7 +53,7 @@ def read_record(machine: Machine, role: Role) -> Record:
     """Returns the role's record, or an empty one. Raises CommandFailed if the file is damaged."""
     try:
         fields = dict(json.loads(machine.read(role.record_file) or "{}"))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise CommandFailed(f"{role.record_file} is damaged: delete it") from None
     inputs_digest = fields.get("started_with", "")
     progress = Progress.STARTING if fields.get("is_starting") else Progress.DONE

@@ -38,7 +38,7 @@ def _read_record(changes: Changes) -> Etcd | None:
     data = changes.read(RECORD)
     try:
         return None if data is None else Etcd(**json.loads(data))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise CommandFailed(f"{RECORD} is damaged") from None
 
 

@@ -6,7 +6,7 @@ for 20 s. This module deletes nothing itself.
 """
 
 import time
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -20,9 +20,6 @@ from kvorum.client.layers.base import CoreLayer
 from kvorum.client.retry import CALL_BACKOFF
 from kvorum.locust.settings import Target
 
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
-
 _TIMEOUT_S: Final = 10.0
 _GIVE_UP_S: Final = 20.0
 
@@ -34,7 +31,9 @@ class _RetryingCore(CoreLayer):
         super().__init__(wrapped)
         self._succeeded_at = 0.0
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         started_at, backoff_s = time.monotonic(), 0.0
         while True:
             try:

@@ -14,7 +14,7 @@ import asyncio
 import time
 from collections import defaultdict, deque
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from google.protobuf.message import Message
 from locust.exception import RescheduleTask
@@ -37,8 +37,6 @@ from kvorum.pb import rpc_pb2 as rpc
 if TYPE_CHECKING:
     from kvorum.locust.run import Run
 
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 _DROPPED: Final = "dropped by the load test"
 
@@ -181,12 +179,14 @@ class ReportingCore(PrefixedCore):
         self.leases: set[int] = set()
         """The leases that this user may still hold. They are revoked when it stops."""
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         is_list = isinstance(request, rpc.RangeRequest) and request.range_end
         name = "Range (list)" if is_list else _method_name(method.path)
         return await self.call_as(name, method, request, endpoint=endpoint, timeout=timeout)
 
-    async def call_as(self, name: str, method: Method[Q, R], request: Q, **options: Any) -> R:
+    async def call_as[Q: Message, R: Message](self, name: str, method: Method[Q, R], request: Q, **options: Any) -> R:
         """Makes a call, and reports it under `name`. See `_call` for the options."""
         # A call outlives its stopped user. If cancelled, a write could be applied after the run's cleanup, and a read
         # that hangs would never be reported.
@@ -194,7 +194,7 @@ class ReportingCore(PrefixedCore):
         self.run.track(task)
         return await asyncio.shield(task)
 
-    async def _call(
+    async def _call[Q: Message, R: Message](
         self,
         name: str,
         method: Method[Q, R],

@@ -12,7 +12,7 @@ import math
 import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from google.protobuf.message import Message
 from locust.env import Environment
@@ -33,8 +33,6 @@ from kvorum.pb import rpc_pb2 as rpc
 if TYPE_CHECKING:
     from kvorum.locust.streams import Stream
 
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
 
 _LOGGED_VIOLATIONS: Final = 20
 _RETRY_S: Final = 1.0
@@ -152,7 +150,7 @@ class Calls:
         listed = self.list(prefix, name)
         return WatchCheck(f"watch of {prefix!r}", listed.header.revision, listed.kvs, self._run.acked[group])
 
-    def _call(
+    def _call[Q: Message, R: Message](
         self, name: str, method: api.Method[Q, R], request: Q, group: bytes | None = None, *, is_checked: bool = True
     ) -> R:
         run = self._run
@@ -163,7 +161,9 @@ class Calls:
             run.report(name, run.floor.end(name, floor, reply.header.revision, wrote=wrote))
         return reply  # type: ignore[no-any-return]
 
-    async def _call_in_loop(self, name: str, method: api.Method[Q, R], request: Q, group: bytes | None) -> R:
+    async def _call_in_loop[Q: Message, R: Message](
+        self, name: str, method: api.Method[Q, R], request: Q, group: bytes | None
+    ) -> R:
         endpoint = None if self.rejection is None else self._core.current_endpoint  # such a call is not retried
         return await self._core.call_as(name, method, request, endpoint=endpoint, group=group, rejection=self.rejection)
 

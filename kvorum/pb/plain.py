@@ -3,7 +3,7 @@
 They implement only the part of protobuf's interface that is used. Type checkers see the protobuf classes.
 """
 
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self
 
 from google.protobuf.message import DecodeError, Message
 
@@ -13,8 +13,6 @@ from kvorum.pb.varint import read_varint, varint
 if TYPE_CHECKING:
     from kvorum.pb.mvcc_pb2 import *  # noqa: F403
     from kvorum.pb.rpc_pb2 import *  # noqa: F403
-
-M = TypeVar("M", bound=Message)
 
 MAX_PLAIN_ITEMS: Final = 300
 """Beyond this many repeated items, importing protobuf and parsing with it is faster."""
@@ -144,7 +142,7 @@ def _parse_with_protobuf(message: Any, data: bytes) -> Any:
     return getattr(rpc_pb2, type(message).__name__).FromString(data)
 
 
-def to_protobuf(message: M) -> M:
+def to_protobuf[M: Message](message: M) -> M:
     """Convert to a real protobuf message, for nesting in another."""
     converted: M = _parse_with_protobuf(message, message.SerializeToString())
     return converted

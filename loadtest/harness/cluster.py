@@ -167,7 +167,7 @@ class Cluster(ServerGroup[Server]):
             def try_once() -> bool:
                 try:
                     call_json(via.address, path, request, 10.0)
-                except (RejectedError, OSError):  # "unhealthy cluster" until all peers have been connected for 5 s
+                except RejectedError, OSError:  # "unhealthy cluster" until all peers have been connected for 5 s
                     return False
                 return True
 

@@ -10,11 +10,10 @@ import contextlib
 import threading
 from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from loadtest.harness import processes
 
-T = TypeVar("T")
 Link = tuple[str, str]
 """(from, to): the names of two members."""
 
@@ -55,7 +54,7 @@ async def close_listener(server: asyncio.Server) -> None:
 class _RelayEnd(asyncio.Protocol):
     """One end of a relayed connection; it forwards its input to the other end."""
 
-    def __init__(self, live_ends: "set[_RelayEnd]", on_connected: "Callable[[_RelayEnd], None] | None" = None) -> None:
+    def __init__(self, live_ends: set[_RelayEnd], on_connected: Callable[[_RelayEnd], None] | None = None) -> None:
         self.transport: asyncio.Transport | None = None
         self.peer: _RelayEnd | None = None
         self.blocked = False
@@ -177,7 +176,7 @@ class PeerLinks:
         self._thread.join()
         self._loop.close()
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(10)
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:

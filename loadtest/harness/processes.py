@@ -19,7 +19,7 @@ def _stat(pid: int) -> list[str] | None:
             return os.read(fd, 4096).rpartition(b")")[2].decode().split()
         finally:
             os.close(fd)
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
 
 
@@ -151,5 +151,5 @@ def _sum_field(pids: list[int], file: str, field: str) -> int:
 def command_line(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "(gone)"

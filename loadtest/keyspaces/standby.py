@@ -3,6 +3,8 @@
 Both clusters have mTLS and authentication. The exit status is 1 if a put fails or an acknowledged one is lost.
 """
 
+from __future__ import annotations
+
 import argparse
 import asyncio
 import json
@@ -45,7 +47,7 @@ class Operator:
         self._channel, self._token = channel, token
 
     @classmethod
-    async def connect(cls, deployment: Deployment, cluster: SecureCluster, stack: AsyncExitStack) -> "Operator":
+    async def connect(cls, deployment: Deployment, cluster: SecureCluster, stack: AsyncExitStack) -> Operator:
         channel = Channel(cluster.addresses[0], tls=tls_context(deployment, "client"))
         stack.push_async_callback(channel.close)
         login = rpc.AuthenticateRequest(name="root", password=PASSWORD).SerializeToString()

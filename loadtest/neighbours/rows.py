@@ -82,7 +82,7 @@ class Noise(Tenant):
         self.outcomes[OK] += 1
 
 
-Steps = AsyncGenerator[None, None]
+Steps = AsyncGenerator[None]
 
 
 class Row(NamedTuple):

@@ -1,5 +1,7 @@
 """The loads of `make overload`, as flags of the Go generator (`generators/realload/overload`)."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from random import Random
 from typing import Final, NamedTuple
@@ -23,7 +25,7 @@ class Part(NamedTuple):
         """Puts may be rejected, but a client that keeps reading must get all of its response."""
         return self.load in ("lists", "delete")
 
-    def scaled(self, clients_factor: float, size_factor: float) -> "Part":
+    def scaled(self, clients_factor: float, size_factor: float) -> Part:
         flags = dict(self.flags)
         if "duration" in flags:
             flags["duration"] = f"{max(1.0, float(str(flags['duration'])[:-1]) * size_factor)}s"

@@ -88,7 +88,7 @@ def measure(setup: Mapping[str, str], path: Path) -> Results:
         results: dict[str, Rounds] = saved["results"]
         if changed := [name for name in setup if saved["setup"][name] != setup[name]]:
             raise LoadFailed(f"{path} has results of another setup; these differ: {', '.join(changed)}")
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise LoadFailed(f"{path} has no results of this benchmark") from None
     save_json(saved, path)  # A folder that cannot be written must fail before the first load.
     for load, run in all_loads().items():

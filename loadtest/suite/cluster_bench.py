@@ -49,7 +49,7 @@ class Writers:
             started_s = time.perf_counter()
             try:
                 call_json(address, "/v3/kv/put", PUT, WRITE_TIMEOUT_S)
-            except (OSError, RejectedError):  # no leader, or a timeout
+            except OSError, RejectedError:  # no leader, or a timeout
                 self._stop.wait(0.002)
             else:
                 self._acked.append(AckedWrite(started_s, time.perf_counter()))

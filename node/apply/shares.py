@@ -7,7 +7,7 @@ keyspace that has used least. An idle keyspace stays at the floor, so it is serv
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeVar
+from typing import Final
 
 SLICE_S: Final = 0.003
 """A keyspace's requests are executed on arrival until it has used this much in a round, or is this far ahead."""
@@ -20,9 +20,6 @@ class Account:
     busy_s = 0.0
     virtual_s = 0.0
     round_s = 0.0
-
-
-A = TypeVar("A", bound=Account)
 
 
 class WeightedScheduler:
@@ -48,7 +45,7 @@ class WeightedScheduler:
         """Whether the keyspace's next request has to wait for a turn."""
         return account.round_s >= SLICE_S or account.virtual_s >= self._floor_s + SLICE_S
 
-    def in_turn_order(self, accounts: Iterable[A]) -> list[A]:
+    def in_turn_order[A: Account](self, accounts: Iterable[A]) -> list[A]:
         return sorted(accounts, key=lambda account: account.virtual_s)
 
     def end_round(self, busy: Iterable[Account], *, has_unread_requests: bool) -> None:

@@ -3,7 +3,9 @@
 Each setting's type determines how its text is parsed.
 """
 
-from typing import NamedTuple, TypeAlias
+from __future__ import annotations
+
+from typing import NamedTuple
 
 
 class Scalar(NamedTuple):
@@ -14,16 +16,16 @@ class Scalar(NamedTuple):
 
 
 class Sequence(NamedTuple):
-    items: "tuple[Value, ...]"
+    items: tuple[Value, ...]
 
 
 class Section(NamedTuple):
     """A mapping in file order; keys may repeat."""
 
-    settings: "tuple[tuple[str, Value], ...]"
+    settings: tuple[tuple[str, Value], ...]
 
 
-Value: TypeAlias = Scalar | Sequence | Section | None
+type Value = Scalar | Sequence | Section | None
 """None is an empty value."""
 
 

@@ -8,12 +8,12 @@ section, or by similarity to such a setting. False or empty values are harmless.
 import difflib
 import re
 from collections.abc import Iterator, Mapping
-from typing import Final, TypeAlias
+from typing import Final
 
 from kvorum.node.flags.legacy import LEGACY_FLAGS
 from kvorum.node.flags.table import FLAGS
 
-Keys: TypeAlias = "Mapping[str, str | Keys]"
+type Keys = Mapping[str, str | Keys]
 """Lower-case key -> its setting name, or the keys of a nested section."""
 
 _CLIENT: Final = {

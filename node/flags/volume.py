@@ -28,7 +28,7 @@ def find_data_dirs(volume: str) -> list[str]:
 def _exists(path: Path) -> bool:
     try:
         path.stat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     return True
 

@@ -167,7 +167,7 @@ def _fill(references: References, descriptors: dict[int, int], flags: int) -> Pi
         try:
             if preadv(descriptors[file], (value,), offset, flags) == size and extend(row_checksum, value) == checksum:
                 continue
-        except (KeyError, OSError, NotImplementedError):
+        except KeyError, OSError, NotImplementedError:
             pass  # the thread tries next, and then apply
         piece.missing.append(bisect_left(positions, position))
         if flags:

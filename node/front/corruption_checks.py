@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from kvorum.base.durations import format_duration
 from kvorum.base.telemetry.log import Logger
@@ -38,12 +38,10 @@ from kvorum.node.start.peer_hashes import PeerMember, fetch_peer_hash
 from kvorum.pb.internal_pb2 import MembershipState
 from kvorum.pb.rpc_pb2 import AlarmRequest, AlarmType
 
-T = TypeVar("T")
-
 Query = Callable[[Callable[[Any], None]], None]
 """Starts a query, and calls its argument with the result, or with the Status of a failure."""
 
-Steps = Generator[Query, Any, T]
+type Steps[T] = Generator[Query, Any, T]
 """Part of a check. It yields queries, and each `yield` returns the result or raises ApiError."""
 
 

@@ -49,7 +49,7 @@ class JoinFiles:
             state, lock = self._expected
             try:
                 is_unchanged = self._lock_inode() == lock and disk_state.read_state(self._config) == state
-            except (OSError, DataDirError):  # a copy may be in progress; the next start reports a lasting error
+            except OSError, DataDirError:  # a copy may be in progress; the next start reports a lasting error
                 is_unchanged = False
             if not is_unchanged:
                 raise DirectoryChanged
@@ -78,7 +78,7 @@ class JoinFiles:
             return Candidate(int(fields["id"], 16), tuple(agreed), bytes.fromhex(fields.get("restore", "")))
         except FileNotFoundError:
             return None
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise DataDirError(f"{self._candidate} is damaged: delete it") from None
 
     def save_candidate(self, candidate: Candidate) -> None:
@@ -108,7 +108,7 @@ class JoinFiles:
         try:
             fields = orjson.loads(self._peers.read_bytes())
             return KnownPeers(int(fields["cluster-id"], 16), tuple(map(str, fields["urls"])))
-        except (FileNotFoundError, ValueError, KeyError, TypeError):
+        except FileNotFoundError, ValueError, KeyError, TypeError:
             return KnownPeers()
 
     def save_peers(self, peers: KnownPeers) -> None:

@@ -31,7 +31,6 @@ from kvorum.node.join.waiting import (
     POLL_INTERVAL_S,
     Settings,
     Steps,
-    T,
     WaitingMember,
 )
 from kvorum.node.processes.child import Listener
@@ -169,7 +168,7 @@ class _WaitingServer:
             self._fail(error)
             raise ApiError(Status(Code.UNAVAILABLE, "kvorum: the member's data directory has changed")) from None
 
-    async def _execute(self, steps: Steps[T]) -> T:
+    async def _execute[T](self, steps: Steps[T]) -> T:
         responses: Any = None
         while True:
             try:
@@ -273,7 +272,7 @@ class _WaitingServer:
     async def _upload(self, request: UploadRequest, caller: str | None) -> RestoreResponse:
         return await self._execute_as_root(restoring.upload(self._member, request), caller)
 
-    async def _execute_as_root(self, steps: Steps[T], caller: str | None) -> T:
+    async def _execute_as_root[T](self, steps: Steps[T], caller: str | None) -> T:
         clients = self._config.client_tls
         if clients is not None and tls.requires_certificates(clients) and caller != "root":
             text = "kvorum: `cluster init` requires a client certificate with the common name root"

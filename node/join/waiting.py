@@ -18,7 +18,7 @@ interrupted attempt either completes or is replaced as a whole, and no member cr
 """
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError, Message
 
@@ -45,8 +45,6 @@ from kvorum.pb.join_pb2 import (
 )
 from kvorum.pb.rpc_pb2 import Member
 
-T = TypeVar("T")
-
 POLL_INTERVAL_S: Final = 0.5
 
 CALLER_POLLS: Final = 20
@@ -68,7 +66,7 @@ class Call(NamedTuple):
     request: Message
 
 
-Steps = Generator[list[Call], list[Any], T]
+type Steps[T] = Generator[list[Call], list[Any], T]
 """Each `yield` sends calls in parallel, and returns each one's response, or its error as text."""
 
 Statuses = Mapping[str, JoinStatus]

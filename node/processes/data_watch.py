@@ -191,7 +191,7 @@ class DataWatch:
             return path in self._fds and os.path.samestat(
                 path.stat(), self._opened.get(path) or os.fstat(self._fds[path])
             )
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
 
 

@@ -162,7 +162,7 @@ class Supervisor:
         """A deleted directory can end the generations in many ways, and a stop signal may closely follow it."""
         try:
             status = self._run_generations() if self._signal is None else ExitStatus(self._signal)
-        except (OSError, DataDirError):
+        except OSError, DataDirError:
             if self._data.has_changed():
                 return self._on_data_changed()
             raise

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvorum.base.runtime.memory import shares
 from kvorum.node.links.requests import iter_batches, iter_records, pack_batch
@@ -21,8 +21,6 @@ STEP_BYTES: Final = 16 << 20
 """The proposals that are logged or forwarded at once. A longer step would delay the heartbeats."""
 
 MAX_QUEUED_BYTES: Final = 1 << 30
-
-_Key = TypeVar("_Key")
 
 
 def max_queued_bytes() -> int:
@@ -88,7 +86,7 @@ class ProposalQueue:
         return batch
 
 
-def split(proposals: Iterable[QueuedBatch], key_of: Callable[[bytes], _Key]) -> Iterator[tuple[_Key, QueuedBatch]]:
+def split[Key](proposals: Iterable[QueuedBatch], key_of: Callable[[bytes], Key]) -> Iterator[tuple[Key, QueuedBatch]]:
     """Splits batches into runs of records with equal keys. Request IDs do not change."""
     for queued in proposals:
         for batch in iter_batches(queued.data):

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from google.protobuf.message import Message
+
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.runtime.exit import StartFailed
@@ -15,7 +17,6 @@ from kvorum.base.upstream.upstream import DialOptions, Upstream
 from kvorum.base.wire import tls as wire
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.client import api
-from kvorum.client.api import Q, R
 from kvorum.client.core import Core
 from kvorum.client.exceptions import EtcdError
 from kvorum.client.interfaces import DEFAULT_ENDPOINT
@@ -94,7 +95,7 @@ class RegistryClient(Core):
     async def put(self, key: str, value: str) -> None:
         await self._call(api.PUT, PutRequest(key=key.encode(), value=value.encode()))
 
-    async def _call(self, method: api.Method[Q, R], request: Q) -> R:
+    async def _call[Q: Message, R: Message](self, method: api.Method[Q, R], request: Q) -> R:
         """Retries the call, and the login before it, until it succeeds. Raises StartFailed for a permanent error."""
         backoff_s = BACKOFF.first_s
         while True:

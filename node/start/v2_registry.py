@@ -86,7 +86,7 @@ class Registry:
                 for entry in _parse_node(reply).get("nodes") or ()
             ]
             return sorted(entry for entry in entries if entry.key != "_config"), int(reply.etcd_index)
-        except (KeyError, TypeError, ValueError, AttributeError):
+        except KeyError, TypeError, ValueError, AttributeError:
             raise StartFailed("discovery: the service returned an invalid directory listing") from None
 
     def _register(self, own_key: str, registration: str) -> None:

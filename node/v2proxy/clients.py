@@ -28,7 +28,7 @@ class ClientConnections:
     def protocol(self, serve: Serve) -> asyncio.Protocol:
         return _AcceptedProtocol(self, serve)
 
-    def add(self, transport: asyncio.Transport, handler: "_AcceptedProtocol") -> None:
+    def add(self, transport: asyncio.Transport, handler: _AcceptedProtocol) -> None:
         if self._is_draining or len(self._open) >= self._limit:
             transport.abort()
             return

@@ -18,7 +18,7 @@ def read_peers(data_dir: str) -> list[Url]:
         return []
     except OSError as error:
         raise DataDirError(f"cannot access data directory: {format_syscall_error('open', path, error)}") from None
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise DataDirError(f"{path} is damaged: delete it to find the cluster by the bootstrap flags") from None
 
 

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
 from operator import itemgetter
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.node.links.events import Change, encode_event_field
@@ -27,8 +27,6 @@ SLICE_MATCHES: Final = 8192
 
 Steps = Iterator[bool]
 """Yields after each slice: True to continue immediately, False while it waits for credit from a front."""
-
-R = TypeVar("R", Group, Watcher)
 
 
 def is_large(changes: list[Change], index: RangeIndex[Any]) -> bool:
@@ -56,7 +54,7 @@ class LargeRevision:
     def __len__(self) -> int:
         return self._count
 
-    def deliver(
+    def deliver[R: (Group, Watcher)](
         self, recipients: Iterable[R], encode: Callable[[list[R], int, bytes], bytes], *, is_compacted: bool = False
     ) -> Steps:
         """Pushes `encode(recipients, count, events)` for those of a front that want the same events, after its parts.

@@ -7,11 +7,9 @@ or removal O(log n).
 
 from __future__ import annotations
 
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvorum.base.protocol.ranges import FROM_KEY
-
-T = TypeVar("T")
 
 Range = tuple[bytes, bytes]
 """(key, range_end) as in the API: an empty end means one key, a single zero byte means unbounded."""
@@ -21,7 +19,7 @@ CACHED_KEYS: Final = 4096
 CACHED_KEY_BYTES: Final = 512
 
 
-class _Node(Generic[T]):
+class _Node[T]:
     __slots__ = ("end", "height", "left", "max_end", "right", "start", "value")
 
     def __init__(self, start: bytes, end: bytes | None, value: T) -> None:
@@ -34,7 +32,7 @@ class _Node(Generic[T]):
         self.max_end = end
 
 
-class RangeIndex(Generic[T]):
+class RangeIndex[T]:
     """A map from key ranges to values. `match(key)` returns the values of all ranges that contain the key."""
 
     def __init__(self) -> None:
@@ -89,7 +87,7 @@ class RangeIndex(Generic[T]):
         return found
 
 
-def _collect_containing(root: _Node[T], key: bytes, found: list[T]) -> None:
+def _collect_containing[T](root: _Node[T], key: bytes, found: list[T]) -> None:
     stack: list[_Node[T]] = [root]
     while stack:
         node = stack.pop()
@@ -104,13 +102,13 @@ def _collect_containing(root: _Node[T], key: bytes, found: list[T]) -> None:
                 stack.append(node.right)
 
 
-def _sorts_before(start: bytes, end: bytes | None, node: _Node[T]) -> bool:
+def _sorts_before[T](start: bytes, end: bytes | None, node: _Node[T]) -> bool:
     if start != node.start:
         return start < node.start
     return end is not None and (node.end is None or end < node.end)
 
 
-def _insert(node: _Node[T] | None, start: bytes, end: bytes | None, value: T) -> _Node[T]:
+def _insert[T](node: _Node[T] | None, start: bytes, end: bytes | None, value: T) -> _Node[T]:
     if node is None:
         return _Node(start, end, value)
     if _sorts_before(start, end, node):
@@ -120,7 +118,7 @@ def _insert(node: _Node[T] | None, start: bytes, end: bytes | None, value: T) ->
     return _balance(node)
 
 
-def _remove(node: _Node[T] | None, start: bytes, end: bytes | None) -> _Node[T] | None:
+def _remove[T](node: _Node[T] | None, start: bytes, end: bytes | None) -> _Node[T] | None:
     assert node is not None, "a range to be removed is not in the tree"
     if start == node.start and end == node.end:
         if node.left is None:
@@ -138,7 +136,7 @@ def _remove(node: _Node[T] | None, start: bytes, end: bytes | None) -> _Node[T] 
     return _balance(node)
 
 
-def _take_first(node: _Node[T]) -> tuple[_Node[T], _Node[T] | None]:
+def _take_first[T](node: _Node[T]) -> tuple[_Node[T], _Node[T] | None]:
     """Takes the first node out of a subtree; returns it and what is left."""
     if node.left is None:
         return node, node.right
@@ -146,11 +144,11 @@ def _take_first(node: _Node[T]) -> tuple[_Node[T], _Node[T] | None]:
     return first, _balance(node)
 
 
-def _height(node: _Node[T] | None) -> int:
+def _height[T](node: _Node[T] | None) -> int:
     return 0 if node is None else node.height
 
 
-def _update_augmentation(node: _Node[T]) -> None:
+def _update_augmentation[T](node: _Node[T]) -> None:
     left, right = node.left, node.right
     node.height = 1 + max(_height(left), _height(right))
     end = node.end
@@ -162,7 +160,7 @@ def _update_augmentation(node: _Node[T]) -> None:
     node.max_end = end
 
 
-def _balance(node: _Node[T]) -> _Node[T]:
+def _balance[T](node: _Node[T]) -> _Node[T]:
     left, right = node.left, node.right
     balance_factor = _height(left) - _height(right)
     if balance_factor > 1:
@@ -179,7 +177,7 @@ def _balance(node: _Node[T]) -> _Node[T]:
     return node
 
 
-def _rotate_right(node: _Node[T]) -> _Node[T]:
+def _rotate_right[T](node: _Node[T]) -> _Node[T]:
     top = node.left
     assert top is not None
     node.left = top.right
@@ -189,7 +187,7 @@ def _rotate_right(node: _Node[T]) -> _Node[T]:
     return top
 
 
-def _rotate_left(node: _Node[T]) -> _Node[T]:
+def _rotate_left[T](node: _Node[T]) -> _Node[T]:
     top = node.right
     assert top is not None
     node.right = top.left

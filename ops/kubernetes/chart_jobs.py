@@ -43,7 +43,7 @@ from kvorum.errors import MEMBER_WAITING
 from kvorum.node import datadir
 from kvorum.node.identity import read_identity
 from kvorum.node.raft.wal.disk import sync_directory_tree
-from ops.kubernetes.chart_api import VALUES_LABEL, Failed, Kubernetes, Release, T, retry, with_common_metadata
+from ops.kubernetes.chart_api import VALUES_LABEL, Failed, Kubernetes, Release, retry, with_common_metadata
 from ops.kubernetes.chart_restore import Restore
 from ops.kubernetes.chart_state import CLUSTER, Record, protect_snapshot_claim, provide_snapshot_claim
 
@@ -126,7 +126,7 @@ def _certified(data: Mapping[str, str]) -> object:
         has_key = load_pem_private_key(base64.b64decode(data["tls.key"]), None).public_key() == certificate.public_key()
         hosts = [each.value for each in certificate.extensions if isinstance(each.value, x509.SubjectAlternativeName)]
         return data["ca.crt"], certificate.issuer, certificate.subject, hosts, has_key
-    except (KeyError, ValueError, TypeError):
+    except KeyError, ValueError, TypeError:
         return None
 
 
@@ -335,7 +335,7 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     return parser.parse_args(arguments)
 
 
-def _with_client(release: Release, timeout_s: float, action: Callable[[Client], T]) -> T:
+def _with_client[T](release: Release, timeout_s: float, action: Callable[[Client], T]) -> T:
     """Each attempt connects to the pods that stay, since the Service may lead to a member that is being removed."""
     ca, certificate, key = (os.environ[f"KVORUMCTL_{name}"] for name in ("CACERT", "CERT", "KEY"))
     urls = [release.url(number, 2379) for number in range(release.replicas)]

@@ -221,16 +221,18 @@ def _signature(function: ast.FunctionDef | ast.AsyncFunctionDef, module: str) ->
     args = function.args
     positional = args.posonlyargs + args.args
     defaults = [None] * (len(positional) - len(args.defaults)) + args.defaults
-    parts = list(map(parameter, positional, defaults))
+    parts = list(map(parameter, positional, defaults, strict=True))
     if args.posonlyargs:
         parts.insert(len(args.posonlyargs), "/")
     if args.vararg or args.kwonlyargs:
         parts.append("*" + (ast.unparse(args.vararg) if args.vararg else ""))
-    parts += map(parameter, args.kwonlyargs, args.kw_defaults)
+    parts += map(parameter, args.kwonlyargs, args.kw_defaults, strict=True)
     if args.kwarg:
         parts.append(f"**{ast.unparse(args.kwarg)}")
     parts = [part for part in parts if part not in ("self", "cls")]
-    head = f"{'async ' if isinstance(function, ast.AsyncFunctionDef) else ''}def {function.name}("
+    keyword = "async def" if isinstance(function, ast.AsyncFunctionDef) else "def"
+    type_parameters = f"[{', '.join(map(ast.unparse, function.type_params))}]" if function.type_params else ""
+    head = f"{keyword} {function.name}{type_parameters}("
     tail = f") -> {ast.unparse(function.returns)}" if function.returns else ")"
     text = head + ", ".join(parts) + tail
     if len(text) > _WIDTH:

@@ -38,7 +38,7 @@ class ProxyAuditor(Auditor):
         """False if the call is denied, or waits for the check of its token or for a catalog."""
         try:
             caller = self._callers.resolve_or_wait(peer, head)
-        except (ApiError, AdmissionPending):
+        except ApiError, AdmissionPending:
             record.keyspace = self._callers.keyspace_of(peer, head.authority)
             return False
         record.keyspace = caller.keyspace

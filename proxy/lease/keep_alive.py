@@ -371,7 +371,7 @@ class _SharedUpstream:
                 number = response.number
                 response.ClearField("number")  # a client that is itself a proxy would take it for one of its own
                 self._complete(response, number)
-        except (DecodeError, UnmatchedResponse):  # later responses cannot be matched to their requests
+        except DecodeError, UnmatchedResponse:  # later responses cannot be matched to their requests
             stream.cancel()
             return
         if self.renewals.has_queued:

@@ -78,6 +78,6 @@ class WorkerMetrics:
                     values: MetricValues = orjson.loads(await reader.read())
                 finally:
                     writer.close()
-        except (OSError, TimeoutError, orjson.JSONDecodeError):
+        except OSError, TimeoutError, orjson.JSONDecodeError:
             return None  # it is restarting; a metric shows how many workers reported
         return values

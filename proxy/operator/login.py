@@ -17,7 +17,6 @@ from kvorum.base.upstream.login import is_login_error, is_wrong_password
 from kvorum.base.upstream.upstream import Upstream, encode_metadata
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.client import api
-from kvorum.client.api import Q, R
 from kvorum.client.exceptions import EtcdError, error_from_status
 from kvorum.pb.rpc_pb2 import MemberListRequest
 from kvorum.proxy.operator.own_calls import OwnCore
@@ -98,7 +97,7 @@ class Operator(OwnCore):
             with suppress(EtcdError):  # the current token stays in use
                 self._credentials.set_token(await self._checked_token_of(self._account))
 
-    async def call(self, method: api.Method[Q, R], request: Q, **options: Any) -> R:
+    async def call[Q: Message, R: Message](self, method: api.Method[Q, R], request: Q, **options: Any) -> R:
         await self.switch()
         try:
             reply = await super().call(method, request, **options)

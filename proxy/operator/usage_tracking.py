@@ -206,6 +206,6 @@ class UsageWatch:
                     self._is_at_target.clear()
                     self._tracker.watches.request_progress()
                     await wait_at_most(self._is_at_target, PROGRESS_S)
-        except (EtcdError, TimeoutError):
+        except EtcdError, TimeoutError:
             return False
         return True

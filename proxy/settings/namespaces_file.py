@@ -388,7 +388,7 @@ class _FileParser:
                 if isinstance(value, str):
                     value.encode()  # rejects unpaired surrogates
                 yield value
-            except (yaml.YAMLError, ValueError):
+            except yaml.YAMLError, ValueError:
                 return
             finally:
                 loader.dispose()

@@ -33,7 +33,7 @@ def resolves_as_machine_name(name: str) -> bool:
     """Looks the name up, and applies `is_machine_name`. A name that does not resolve is reported by the listener."""
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return is_machine_name(name, {str(address[0]) for *_, address in found})
 

@@ -53,7 +53,7 @@ def jwt_username(token: str) -> str | None:
         return None
     try:
         header, claims = (orjson.loads(base64.urlsafe_b64decode(part + "=" * (-len(part) % 4))) for part in parts[:2])
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return None
     if not (isinstance(header, dict) and "alg" in header and isinstance(claims, dict)):
         return None

@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 def accepts_a_put(member: Server) -> bool:
     try:
         call_json(member.address, "/v3/kv/put", {"key": "aw=="}, 0.5)
-    except (OSError, RejectedError):
+    except OSError, RejectedError:
         return False
     return True
 

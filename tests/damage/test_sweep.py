@@ -264,7 +264,7 @@ def failed_access_paths(server, original):
             except ApiError as error:
                 assert error.status.code != Code.DEADLINE_EXCEEDED, f"{name} hangs"
                 failed.append(name)
-            except (RejectedError, ConnectionError, IncompleteRead):
+            except RejectedError, ConnectionError, IncompleteRead:
                 failed.append(name)
             else:
                 assert is_correct, f"{name} returned wrong data"

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from google.protobuf.message import Message
 
@@ -343,10 +343,7 @@ class Closable(Protocol):
         """Ends its connections."""
 
 
-P = TypeVar("P", bound=Closable)
-
-
-class PairProvider(Generic[P]):
+class PairProvider[P: Closable]:
     """Provides the current pair, or a new one on new servers after a failed example."""
 
     def __init__(

@@ -3,7 +3,7 @@
 import itertools
 import os
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from kvorum import errors
 from kvorum.base.protocol.ranges import end_of_prefix
@@ -31,11 +31,10 @@ from tests.calls import OK, Api, WatchStream
 from tests.differential.exceptions import EXCEPTIONS
 from tests.differential.routes import ExternalProxy
 
-Test = TypeVar("Test", bound=Callable[..., None])
 _prefixes = itertools.count()
 
 
-def differs(code: str) -> Callable[[Test], Test]:
+def differs[Test: Callable[..., None]](code: str) -> Callable[[Test], Test]:
     """Marks a test in which etcd behaves differently, as that entry of EXCEPTIONS says. It runs against kvorum only."""
     assert code in EXCEPTIONS, code
 

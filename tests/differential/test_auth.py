@@ -30,7 +30,7 @@ def new_name() -> str:
     return f"n{next(_names)}"
 
 
-def grant(role: str, type_: "Permission.Type", key: bytes, end: bytes = b"") -> rpc.AuthRoleGrantPermissionRequest:
+def grant(role: str, type_: Permission.Type, key: bytes, end: bytes = b"") -> rpc.AuthRoleGrantPermissionRequest:
     return rpc.AuthRoleGrantPermissionRequest(name=role, perm=Permission(permType=type_, key=key, range_end=end))
 
 
@@ -70,7 +70,7 @@ class AuthServer:
         for api in (self.anonymous, self.root, self.ann):
             api.close()
 
-    def new_user(self, *permissions: tuple["Permission.Type", bytes, bytes]) -> Api:
+    def new_user(self, *permissions: tuple[Permission.Type, bytes, bytes]) -> Api:
         """Adds a user with one role per permission and returns a logged-in client."""
         name = new_name()
         self.root(rpc.AuthUserAddRequest(name=name, password="p"))

@@ -105,14 +105,15 @@ def test_A14_jwt_claims_and_signature_are_verified_and_token_survives_restart(
     realm.add_user("alice", read(b"a"))
     realm.log_in_as_root()  # the token from before is old
     text = realm.token("alice", "secret")
-    claims = jwt.decode(text, signing_key.public_key(), ["RS256"])
+    claims = jwt.decode(text, jwt.Key.load(signing_key.public_key(), "RS256"))
     assert set(claims) == {"username", "revision", "exp"}
     assert claims["username"] == "alice"
     assert claims["revision"] == realm(AuthStatusRequest()).authRevision
     assert 50 < claims["exp"] - time.time() <= 60
 
     def outcome(changes: Mapping[str, Any], method: str = "RS256", key: Any = signing_key) -> Status:
-        return realm.client_with_token(jwt.encode(claims | changes, key, method)).status(GET)
+        bound_key = None if key is None else jwt.Key.load(key, method)
+        return realm.client_with_token(jwt.encode(claims | changes, bound_key, method)).status(GET)
 
     assert outcome({}) == OK
     for other in (-1, 10**6):

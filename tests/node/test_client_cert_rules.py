@@ -23,7 +23,7 @@ def status(port: int, authority: Authority, client: Files) -> int | None:
     try:
         connection.request("GET", "/health")
         return connection.getresponse().status
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return None
     finally:
         connection.close()

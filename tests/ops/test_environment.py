@@ -13,7 +13,14 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 PYTHON = Path(sys._base_executable).resolve()
 
-CHECKOUT_FILES = (".python-version", "Makefile", "constraints.txt", "kvorum/__init__.py", "ops/environment.sh", "pyproject.toml")
+CHECKOUT_FILES = (
+    ".python-version",
+    "Makefile",
+    "constraints.txt",
+    "kvorum/__init__.py",
+    "ops/environment.sh",
+    "pyproject.toml",
+)
 
 TOOLS = (
     "cat",

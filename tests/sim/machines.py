@@ -46,7 +46,7 @@ class Witness(Generation):
                 self.on_crash()
             else:
                 self.raft.post(partial(self.driver.start_as_witness, point, "a checksum failed"))
-        except (Crash, OSError, LogFull, LogFailed):
+        except Crash, OSError, LogFull, LogFailed:
             self.on_crash()
 
     def _raft_streams(self, links):
@@ -276,7 +276,7 @@ class Machine:
             return
         try:
             calls = steps.send(responses)
-        except (StopIteration, ApiError):
+        except StopIteration, ApiError:
             on_done()
         else:
             self.cluster.send_all(calls, lambda results: self.execute(steps, on_done, results, process))

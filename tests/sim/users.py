@@ -101,7 +101,7 @@ class TemporaryUser:
             )
 
 
-Steps = Generator[Any, Outcome, None]
+Steps = Generator[Any, Outcome]
 
 
 class UserAdmin(Client):

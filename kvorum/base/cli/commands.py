@@ -3,6 +3,8 @@
 A command names its function as "package.module:function", so that a run imports only what it needs.
 """
 
+from __future__ import annotations
+
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -51,7 +53,7 @@ class Command(NamedTuple):
     arguments: str = ""
     flags: tuple[Flag, ...] = ()
     """A group's flags are inherited by its commands."""
-    commands: tuple["Command", ...] = ()
+    commands: tuple[Command, ...] = ()
     long_help: str = ""
     formats: tuple[str, ...] = ()
     """The supported values of --write-out; empty if the command ignores that flag."""

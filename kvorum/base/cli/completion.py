@@ -152,7 +152,7 @@ def _positional_choices(path: Sequence[Command], before: Sequence[str]) -> list[
     """The values for the next argument, if the usage line lists alternatives such as `read|write`."""
     try:
         index = len(parse(flags_of(path), before).arguments)
-    except (BadFlag, HelpRequested):
+    except BadFlag, HelpRequested:
         return []
     placeholders = path[-1].arguments.split()[index : index + 1]
     return [word for placeholder in placeholders if "|" in placeholder for word in placeholder.split("|")]

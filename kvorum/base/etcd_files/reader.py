@@ -217,7 +217,7 @@ def _add_rows(batch: Batch, page: bytes, expected_flags: int) -> bytes | None:
 
 def _check_order(bucket: bytes, keys: list[bytes]) -> None:
     """Raises CorruptFile unless the keys rise."""
-    is_rising = list(map(lt, keys, keys[1:]))
+    is_rising = list(map(lt, keys, keys[1:], strict=False))
     if not all(is_rising):
         index = is_rising.index(False)
         raise CorruptFile(f"bucket {bucket!r}: key {keys[index + 1]!r} comes after {keys[index]!r}")

@@ -79,7 +79,7 @@ class _PageWriter:
         elements_bytes = count * ELEMENT_BYTES
         offsets = list(accumulate(sizes, initial=elements_bytes))
         fields = [flags] * (4 * count)
-        fields[1::4] = map(sub, offsets[::2], range(0, elements_bytes, ELEMENT_BYTES))
+        fields[1::4] = map(sub, offsets[::2], range(0, elements_bytes, ELEMENT_BYTES), strict=False)
         fields[2::4] = sizes[::2]
         fields[3::4] = sizes[1::2]
         return self._write(LEAF, count, pack(f"<{len(fields)}I", *fields), data, offsets[-1] - elements_bytes)
@@ -132,7 +132,11 @@ def _write_tree(pages: _PageWriter, rows: Iterable[Row]) -> int | None:
     last = b""
     for data in _leaves(rows):
         keys, sizes = data[::2], list(map(len, data))
-        if not all(map(lt, [last, *keys], keys)) or max(sizes[::2]) > KEY_MAX_BYTES or sizes[-1] > VALUE_MAX_BYTES:
+        if (
+            not all(map(lt, [last, *keys], keys, strict=False))
+            or max(sizes[::2]) > KEY_MAX_BYTES
+            or sizes[-1] > VALUE_MAX_BYTES
+        ):
             _reject_leaf(last, data)
         last = keys[-1]
         add(0, keys[0], pages.write_leaf(data, sizes))

@@ -4,6 +4,8 @@ During a rotation it has two CAs for each port. Both are trusted, and the first 
 peer CAs, so that no truncated file is a valid secret.
 """
 
+from __future__ import annotations
+
 import base64
 import json
 import os
@@ -68,7 +70,7 @@ class ClusterSecret(NamedTuple):
             if is_foreign or not (keys or _HEADING.strip() in text):
                 raise BadSecret("it is not a file from `kvorumctl secret create`")
             cas = tuple(_checked_ca(certificate, key) for certificate, key in zip(certificates, keys, strict=True))
-        except (ValueError, TypeError, KeyError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion):
+        except ValueError, TypeError, KeyError, InvalidSignature, UnsupportedAlgorithm, x509.InvalidVersion:
             raise BadSecret(_DAMAGED) from None
         identities = [_port_and_version(ca) for ca in cas]
         versions = dict.fromkeys(version for _, version in identities)
@@ -100,7 +102,7 @@ class ClusterSecret(NamedTuple):
         """1 while the new CAs are only trusted, 2 while they sign and the old ones are trusted, and otherwise 0."""
         return rotation_stage(self.ca_ids)
 
-    def rotated(self, now_s: float) -> "ClusterSecret":
+    def rotated(self, now_s: float) -> ClusterSecret:
         """The next stage. Members at consecutive stages accept each other's certificates."""
         if self.rotation_stage == 0:
             new = self.create(now_s, self.versions[0] + 1)

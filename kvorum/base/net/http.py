@@ -97,7 +97,7 @@ class Connection(http.client.HTTPConnection):
             self.request(method, path, request_body or None, dict(headers or {}))
             with self.getresponse() as response:
                 body = response.read(RESPONSE_MAX_BYTES + 1)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             if not self._is_aborted:
                 raise
         if self._is_aborted:  # the body may be truncated

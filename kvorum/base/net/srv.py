@@ -63,7 +63,7 @@ def srv_records(name: str, resolver: Resolver | None = None) -> list[SrvRecord]:
     for candidate in names:
         try:
             response = resolver.resolve(candidate, "SRV", lifetime=LIFETIME_S)
-        except (NXDOMAIN, NoAnswer):
+        except NXDOMAIN, NoAnswer:
             reason = "no such host"
         except DNSException as error:
             reason = str(error)

@@ -72,7 +72,7 @@ def ip_text(host: str) -> str | None:
     for family in (socket.AF_INET, socket.AF_INET6):
         try:
             return socket.inet_ntop(family, socket.inet_pton(family, host))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
     return None
 

@@ -29,7 +29,7 @@ def field_at(data: bytes | bytearray, offset: int) -> tuple[int, int, int] | Non
             size_bytes, start = read_varint(data, start)
             return tag >> 3, start, start + size_bytes
         return tag >> 3, start, read_varint(data, start)[1] if kind == _VARINT else start + _FIXED_BYTES[kind]
-    except (IndexError, KeyError):
+    except IndexError, KeyError:
         return None
 
 

@@ -9,15 +9,13 @@ import socket
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvorum.base.runtime.lifeline import TEXT_MAX_BYTES, ControlMessage, decode, encode
 from kvorum.base.runtime.liveness import ProcessActivity
 
 if TYPE_CHECKING:
     from multiprocessing.process import BaseProcess
-
-Key = TypeVar("Key")
 
 
 @dataclass(slots=True)
@@ -46,7 +44,7 @@ class Child:
                 self.is_control_open = False
 
 
-class Events(NamedTuple, Generic[Key]):
+class Events[Key](NamedTuple):
     """Handle them in this order: a child's last error precedes its exit. Each exited child must be reaped."""
 
     signals: bytes
@@ -54,7 +52,7 @@ class Events(NamedTuple, Generic[Key]):
     exited: list[Key]
 
 
-class Children(Generic[Key]):
+class Children[Key]:
     def __init__(self) -> None:
         self.running: dict[Key, Child] = {}
         self.late_signals = b""

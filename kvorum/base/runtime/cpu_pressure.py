@@ -17,7 +17,7 @@ def cpu_wait_s(path: Path = SCHEDSTAT) -> float:
     """How long this process has waited for a CPU; 0 on kernels without these statistics."""
     try:
         return int(path.read_bytes().split()[1]) / 1e9
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return 0.0
 
 

@@ -18,7 +18,7 @@ def raise_fd_limit() -> int:
     if soft != hard:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        except (OSError, ValueError):  # A sandbox forbids it, or fs.nr_open was lowered after the hard limit was set.
+        except OSError, ValueError:  # A sandbox forbids it, or fs.nr_open was lowered after the hard limit was set.
             hard = soft
     return hard if hard != resource.RLIM_INFINITY else 1 << 20
 

@@ -4,6 +4,8 @@ A child starts immediately and shares most of its parent's imported code. A fork
 other threads must hold no lock that the child uses. The threads that compress log files hold none.
 """
 
+from __future__ import annotations
+
 import os
 import signal
 from collections.abc import Callable, Iterable
@@ -26,7 +28,7 @@ STANDARD_STREAMS: Final = (0, 1, 2)
 class _Popen(popen_fork.Popen):
     """The library's launcher, but the child closes its parent's files."""
 
-    def _launch(self, process_obj: "BaseProcess") -> None:
+    def _launch(self, process_obj: BaseProcess) -> None:
         assert isinstance(process_obj, ForkedProcess)
         sentinel, child_end = os.pipe()
         self.pid = os.fork()
@@ -56,7 +58,7 @@ def _highest_fd() -> int:
     """Without the system call close_range, Python closes each number in turn, and the limit can be a billion."""
     try:
         return max(int(path.name) for path in Path("/proc/self/fd").iterdir())
-    except (OSError, ValueError):  # /proc is hidden or empty, or no descriptor is free.
+    except OSError, ValueError:  # /proc is hidden or empty, or no descriptor is free.
         return min(os.sysconf("SC_OPEN_MAX"), 1 << 20)
 
 
@@ -73,6 +75,6 @@ class ForkedProcess(context.ForkProcess):
         self.inherited_fds = tuple(inherited_fds)
 
     @staticmethod
-    def _Popen(process_obj: "BaseProcess") -> popen_fork.Popen:
+    def _Popen(process_obj: BaseProcess) -> popen_fork.Popen:
         with signals_blocked(STOP_SIGNALS):
             return _Popen(process_obj)

@@ -3,6 +3,8 @@
 It uses one SOCK_SEQPACKET socket. A message is one packet: a type byte, then text.
 """
 
+from __future__ import annotations
+
 import ctypes
 import os
 import signal
@@ -59,7 +61,7 @@ class Lifeline:
         self._stop_requested = False
         os.set_blocking(fd, False)
 
-    def __reduce__(self) -> tuple[type["Lifeline"], tuple[int, float]]:
+    def __reduce__(self) -> tuple[type[Lifeline], tuple[int, float]]:
         return Lifeline, (inherit_fd(self._fd), self._heartbeat_interval_s)
 
     def fileno(self) -> int:
@@ -165,7 +167,7 @@ class InheritedFd:
 
     fd: int
 
-    def __reduce__(self) -> tuple[type["InheritedFd"], tuple[int]]:
+    def __reduce__(self) -> tuple[type[InheritedFd], tuple[int]]:
         return InheritedFd, (inherit_fd(self.fd),)
 
 

@@ -80,7 +80,7 @@ class ProcessActivity:
             if fields[0] == b"R" or (before is not None and self._ticks - before >= _BUSY_TICKS):
                 return True
             return any(_read_stat_fields(thread)[0] == b"D" for thread in (self._directory / "task").iterdir())
-        except (OSError, IndexError, ValueError):  # it has exited, or /proc is hidden: only its heartbeats count then
+        except OSError, IndexError, ValueError:  # it has exited, or /proc is hidden: only its heartbeats count then
             return False
 
 

@@ -90,7 +90,7 @@ def exit_unless_supported(requirements: Requirements) -> None:
     for name, call in requirements.items():
         try:
             call()
-        except (AttributeError, ImportError, NotImplementedError):
+        except AttributeError, ImportError, NotImplementedError:
             missing.append(f"{name} (not in this Python)")
         except OSError as error:  # Any other error shows that the call exists.
             if is_unsupported(error) or error.errno in (errno.ESOCKTNOSUPPORT, errno.EPROTONOSUPPORT):

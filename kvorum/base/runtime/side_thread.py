@@ -6,9 +6,7 @@ import asyncio
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, NoReturn, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final, NoReturn, Protocol
 
 SWITCH_INTERVAL_S: Final = 0.0002
 """How long the thread may hold the GIL while the event loop waits. Python's default would delay every loop iteration by
@@ -18,7 +16,7 @@ SWITCH_INTERVAL_S: Final = 0.0002
 class RunInThread(Protocol):
     """Runs `work` in a thread, then calls `on_done` with its result in the event loop."""
 
-    def __call__(self, work: Callable[[], T], on_done: Callable[[T], None]) -> None:
+    def __call__[T](self, work: Callable[[], T], on_done: Callable[[T], None]) -> None:
         """`work` must not touch state that the loop changes. An exception in it is fatal, as in the loop itself."""
 
 
@@ -33,7 +31,7 @@ class SideThread:
         self._executor: ThreadPoolExecutor | None = None
         self._closed = False
 
-    def run(self, work: Callable[[], T], on_done: Callable[[T], None]) -> None:
+    def run[T](self, work: Callable[[], T], on_done: Callable[[T], None]) -> None:
         """See RunInThread. Does nothing after `close`, when the requesting clients are disconnected."""
         if self._closed:
             return

@@ -5,6 +5,8 @@ only pickles closures. Omitting both nearly halves the memory of an idle parent 
 no public way to do so.
 """
 
+from __future__ import annotations
+
 import io
 import os
 import signal
@@ -36,7 +38,7 @@ STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 class _Popen(popen_spawn_posix.Popen):
     """The library's launch without the resource tracker and without a second run of the parent's main module."""
 
-    def __init__(self, process_obj: "BaseProcess") -> None:
+    def __init__(self, process_obj: BaseProcess) -> None:
         assert isinstance(process_obj, ChildProcess)
         self._passed_fds = list(process_obj.inherited_fds)
         super().__init__(process_obj)
@@ -46,7 +48,7 @@ class _Popen(popen_spawn_posix.Popen):
             self._passed_fds.append(fd)
         return fd
 
-    def _launch(self, process_obj: "BaseProcess") -> None:
+    def _launch(self, process_obj: BaseProcess) -> None:
         # The library would also make the child chdir to the parent's working directory. The child inherits it anyway,
         # and it may be deleted or inaccessible.
         preparation = {"sys_path": sys.path, "sys_argv": sys.argv}
@@ -99,6 +101,6 @@ class ChildProcess(context.SpawnProcess):
         self.inherited_fds = tuple(inherited_fds)
 
     @staticmethod
-    def _Popen(process_obj: "BaseProcess") -> popen_spawn_posix.Popen:
+    def _Popen(process_obj: BaseProcess) -> popen_spawn_posix.Popen:
         with signals_blocked(STOP_SIGNALS):
             return _Popen(process_obj)

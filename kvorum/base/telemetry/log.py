@@ -3,6 +3,8 @@
 A line is one os.write, so lines of several processes never mix. Fields come after the fixed keys, in order.
 """
 
+from __future__ import annotations
+
 import os
 import socket
 import sys
@@ -96,7 +98,7 @@ class Logger:
                 sink.report_drops(partial(_drop_warning, self._encode))
 
     @classmethod
-    def open(cls, settings: LogSettings) -> "Logger":
+    def open(cls, settings: LogSettings) -> Logger:
         """Open the outputs. Raises OSError if a file or the journal cannot be opened."""
         sinks = tuple(_open_sink(output, settings.rotation) for output in settings.outputs)
         return cls(sinks, settings.level, settings.format)

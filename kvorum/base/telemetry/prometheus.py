@@ -85,5 +85,5 @@ class TolerantProcessCollector(ProcessCollector):
         """
         try:
             return super().collect()
-        except (ValueError, IndexError, OSError):
+        except ValueError, IndexError, OSError:
             return []

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
 from kvorum.base.wire.grpc.calls import UnaryDone
 from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import ResponseHeader
-
-M = TypeVar("M", bound=Message)
 
 
 def unmarshal_error_status(error: Exception) -> Status:
@@ -34,7 +31,7 @@ def _revision_of(header: bytes) -> int:
         return 0
 
 
-def parsing_callback(message_type: type[M], done: Callable[[int, str, M], None]) -> UnaryDone:
+def parsing_callback[M: Message](message_type: type[M], done: Callable[[int, str, M], None]) -> UnaryDone:
     """A callback that parses the response and calls `done(code, text, response)`. After an error, including a parse
     error, the response is empty."""
 

@@ -136,7 +136,7 @@ class AwaitableCall(PendingCall):
 
     # The future protocol.
 
-    def __await__(self) -> Generator[AwaitableCall, None, None]:
+    def __await__(self) -> Generator[AwaitableCall]:
         self._asyncio_future_blocking = True
         self._cancelled = None
         return iter((self,))  # type: ignore[return-value]  # as good here as a generator, and faster

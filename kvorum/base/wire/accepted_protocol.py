@@ -1,5 +1,7 @@
 """The first protocol of each connection that a `Server` accepts. It selects the protocol that serves the client."""
 
+from __future__ import annotations
+
 import asyncio
 import os
 import time
@@ -27,7 +29,7 @@ class AcceptedProtocol(asyncio.Protocol):
     """A new connection, until its first bytes show whether it is HTTP/2 or HTTP/1.1. A gateway's connection for
     pings stays in this state."""
 
-    def __init__(self, server: "Server", *, serves_only_pings: bool = False) -> None:
+    def __init__(self, server: Server, *, serves_only_pings: bool = False) -> None:
         self._serves_only_pings = serves_only_pings
         self._rejection: asyncio.TimerHandle | None = None
         self._server = server

@@ -1,5 +1,7 @@
 """A unary call as its handler sees it, whether it came by gRPC or JSON, or is the server's own request."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -34,10 +36,10 @@ class ServerCall:
     __slots__ = ()
 
     peer: Peer = NO_PEER
-    connection: "ServerConnection | None" = None
+    connection: ServerConnection | None = None
     """Only a gRPC call has one."""
     hooks: Hooks | None = None
-    recover: "Callable[[ServerCall, int, str], bool] | None" = None
+    recover: Callable[[ServerCall, int, str], bool] | None = None
     """It gets the first failure of a client's call, and returns True if it has started the call again."""
 
     @property
@@ -61,7 +63,7 @@ class ServerCall:
         else:
             self.reply(message)
 
-    def then(self, on_reply: Callable[[bytes], object]) -> "CallbackCall":
+    def then(self, on_reply: Callable[[bytes], object]) -> CallbackCall:
         """A request that the server makes for this call. Its failure fails this call."""
         return CallbackCall(on_reply, lambda status: self.fail(*status))
 

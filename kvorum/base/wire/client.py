@@ -73,7 +73,7 @@ class Channel:
         tls: ssl.SSLContext | None = None,
         server_name: str | None = None,
         limits: ClientLimits | None = None,
-        on_lost: Callable[["Channel", str], None] | None = None,
+        on_lost: Callable[[Channel, str], None] | None = None,
         local_host: str = "",
         authority: str = "",
         observer: Observer | None = None,
@@ -231,7 +231,7 @@ class Channel:
             self.cancel(call)
             raise
 
-    def stream(self, path: str, metadata: MetadataInput | None = None, timeout_s: float | None = None) -> "Call":
+    def stream(self, path: str, metadata: MetadataInput | None = None, timeout_s: float | None = None) -> Call:
         """A streaming call: `send`, `half_close`, and the replies by `async for`."""
         inbox = _Inbox()
         return Call(self, self.open(path, inbox, metadata, timeout_s), inbox)
@@ -479,13 +479,15 @@ class Channel:
         self._expires_at = math.inf
         now = time.monotonic()
         calls = [call for protocol in self._protocols() for call in protocol.connection.streams.values()]
-        timed = [call for call in (*calls, *self._waiting, *self._retry_timers) if call.deadline_at is not None]
-        for call in timed:
+        next_deadline_at = math.inf
+        for call in (*calls, *self._waiting, *self._retry_timers):
+            if call.deadline_at is None:
+                continue
             if call.deadline_at <= now:
                 self._fail_call(call, Code.DEADLINE_EXCEEDED, DEADLINE_TEXT)
-        self._schedule_deadline_scan(
-            min([call.deadline_at for call in timed if call.deadline_at > now], default=math.inf), now
-        )
+            else:
+                next_deadline_at = min(next_deadline_at, call.deadline_at)
+        self._schedule_deadline_scan(next_deadline_at, now)
 
     def _tick(self) -> None:
         self._tick_timer = None

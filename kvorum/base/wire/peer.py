@@ -1,5 +1,7 @@
 """The record of a call's client, which every call, stream and HTTP exchange has as `peer`."""
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Mapping
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
@@ -87,7 +89,7 @@ class Peer:
         is_from_agent_ca: bool = False,
         expires_s: int = 0,
         lifetime_s: int = 0,
-        issuers: "Issuers | None" = None,
+        issuers: Issuers | None = None,
         proxy_name: str = "",
         tenant: TenantMark | None = None,
         session: Session | None = None,
@@ -113,7 +115,7 @@ class Peer:
         self.caller: Any = None
         """The caller that a proxy has last resolved for it."""
 
-    def for_http(self) -> "Peer":
+    def for_http(self) -> Peer:
         """The same client, for a plain HTTP request on its gRPC connection."""
         return Peer(
             self.address,

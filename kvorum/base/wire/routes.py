@@ -1,5 +1,7 @@
 """The gRPC server's routing table, handler interfaces and per-method counters."""
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable
 from enum import Enum
@@ -232,7 +234,7 @@ class ServerShared:
         streams: dict[str, StreamOpen],
         limits: ServerLimits,
         pool: MemoryPool,
-        http: "Http2Handler | None" = None,
+        http: Http2Handler | None = None,
         request_context: RequestContext | None = None,
     ) -> None:
         self.limits = limits

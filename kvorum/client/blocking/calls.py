@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Coroutine, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from kvorum.client.aio import AsyncClient
@@ -33,8 +33,6 @@ if TYPE_CHECKING:
     )
     from kvorum.pb import rpc_pb2 as rpc
 
-T = TypeVar("T")
-
 
 class BlockingCalls:
     """Each raises EtcdError; `timeout` is in seconds, the client's own unless given."""
@@ -44,11 +42,11 @@ class BlockingCalls:
         """The object that implements the calls."""
         raise NotImplementedError
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a call that may start in any thread."""
         raise NotImplementedError
 
-    def _run_in_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run_in_loop[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a call that needs the event loop from the start."""
         raise NotImplementedError
 

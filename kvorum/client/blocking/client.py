@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import cached_property
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Self
 
 from google.protobuf.message import Message
 
@@ -47,11 +47,6 @@ if TYPE_CHECKING:
     from kvorum.client.values import Change, KeyValue, Text
     from kvorum.client.watch import AsyncWatchReplies
     from kvorum.pb import rpc_pb2 as rpc
-
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
-T = TypeVar("T")
-P = ParamSpec("P")
 
 
 class Client(BlockingCalls):
@@ -266,7 +261,9 @@ class Client(BlockingCalls):
 
         return PriorityQueue(self._runner, self._inner.priority_queue(name))
 
-    def atomic(self, function: Callable[Concatenate[Attempt, P], T], *, level: Level = "snapshot") -> Callable[P, T]:
+    def atomic[**P, T](
+        self, function: Callable[Concatenate[Attempt, P], T], *, level: Level = "snapshot"
+    ) -> Callable[P, T]:
         """Make a function a transaction (STM). Its reads and writes through its first argument commit atomically. It is
         retried after a conflict, so it must have no other side effects."""
         from kvorum.client.blocking.recipes import atomic
@@ -315,11 +312,13 @@ class Client(BlockingCalls):
 
     # Raw protobuf calls.
 
-    def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         """Send any unary request: `db.call(api.RANGE, RangeRequest(key=b"a"))`. `endpoint` selects the member."""
         return self._run(self._core.call(method, request, endpoint=endpoint, timeout=timeout))
 
-    def replies(
+    def replies[Q: Message, R: Message](
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> Iterator[R]:
         """Yield the responses of a server-streaming call, such as `api.SNAPSHOT`."""
@@ -362,7 +361,7 @@ class Client(BlockingCalls):
 
         return WatchPlacement(self._runner, lambda: self._inner._core, self._watch_connections, replies, ready)
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         # While another thread uses the fast path, the whole call runs in the loop: shared code is several times faster
         # there than in threads that have just woken up.
         if isinstance(self._core, FastPathCore) and not self._runner.closed and not self._pool.is_busy:
@@ -373,7 +372,7 @@ class Client(BlockingCalls):
                 return result
         return self._runner.run(coroutine)
 
-    def _run_in_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run_in_loop[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return self._runner.run(coroutine)
 
     async def _close_inner(self) -> None:

@@ -3,6 +3,8 @@
 A call takes a third of the time. After an error, or while the socket is in use, calls fall back to the event loop.
 """
 
+from __future__ import annotations
+
 import os
 import socket
 import time
@@ -78,7 +80,7 @@ class BlockingConnection:
     def __init__(
         self,
         endpoint: Endpoint,
-        tls: "ssl.SSLContext | None",
+        tls: ssl.SSLContext | None,
         server_name: str | None,
         limits: ClientLimits,
         address: SocketAddress,
@@ -255,7 +257,7 @@ class ConnectionPool:
     def __init__(
         self,
         endpoints: Sequence[Endpoint],
-        tls: "ssl.SSLContext | None",
+        tls: ssl.SSLContext | None,
         server_name: str | None,
         limits: ClientLimits,
     ) -> None:
@@ -295,20 +297,20 @@ class ConnectionPool:
             return self.current
         return self._loop_upstream.endpoints.current
 
-    def on_loop_start(self, upstream: "Upstream") -> None:
+    def on_loop_start(self, upstream: Upstream) -> None:
         """The loop takes over the calls, so it starts at the same member."""
         if self.current in upstream.endpoints.all:
             upstream.prefer(self.current)
         self._loop_upstream = upstream
         self._sweep(upstream)
 
-    def _sweep(self, upstream: "Upstream") -> None:
+    def _sweep(self, upstream: Upstream) -> None:
         if not self._activity.is_busy(time.monotonic()):
             for pool in (self, *self._pools_by_endpoint.values()):
                 pool._if_idle(pool._drop_connection)
         upstream.loop.call_later(SWEEP_INTERVAL_S, self._sweep, upstream)
 
-    def pool_for(self, endpoint: Endpoint) -> "ConnectionPool | None":
+    def pool_for(self, endpoint: Endpoint) -> ConnectionPool | None:
         if endpoint.secure and self._tls is None:
             return None
         pool = self._pools_by_endpoint.get(endpoint)
@@ -333,7 +335,7 @@ class ConnectionPool:
         return list(self._endpoints)
 
     def call(
-        self, path: str, message: bytes, fields: "Fields", timeout_s: float | None, *, idempotent: bool
+        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, *, idempotent: bool
     ) -> CallResult | None:
         """The call's result, or None if it can safely be retried in the event loop."""
         return self._if_idle(self._call_locked, path, message, fields, timeout_s, idempotent)
@@ -378,7 +380,7 @@ class ConnectionPool:
         self._drop_connection()
 
     def _call_locked(
-        self, path: str, message: bytes, fields: "Fields", timeout_s: float | None, idempotent: bool
+        self, path: str, message: bytes, fields: Fields, timeout_s: float | None, idempotent: bool
     ) -> CallResult | None:
         now = time.monotonic()
         if self._new_endpoints:
@@ -448,7 +450,7 @@ def _is_unix(endpoint: Endpoint) -> bool:
 
 def connect(
     endpoint: Endpoint,
-    tls: "ssl.SSLContext | None",
+    tls: ssl.SSLContext | None,
     server_name: str | None,
     limits: ClientLimits,
     timeout_s: float | None,
@@ -460,7 +462,7 @@ def connect(
     return dial(endpoint.address, partial(BlockingConnection, endpoint, tls, server_name, limits), timeout_s, skip)
 
 
-def would_block_gevent(tls: "ssl.SSLContext | None") -> bool:
+def would_block_gevent(tls: ssl.SSLContext | None) -> bool:
     """Whether gevent has patched `socket` but not `ssl`, so that a TLS socket would block all greenlets."""
     if tls is None or not forks.uses_gevent():
         return False

@@ -3,7 +3,7 @@
 import socket
 import threading
 from collections.abc import Callable
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from kvorum.base.runtime.platforms import unix_family
 from kvorum.client.interfaces import Deadline
@@ -23,10 +23,9 @@ class _Closable(Protocol):
     def close(self) -> None: ...
 
 
-C = TypeVar("C", bound=_Closable)
-
-
-def dial(address: str, attempt: Callable[[SocketAddress, float | None], C], timeout_s: float | None, skip: int) -> C:
+def dial[C: _Closable](
+    address: str, attempt: Callable[[SocketAddress, float | None], C], timeout_s: float | None, skip: int
+) -> C:
     """`attempt` includes the handshakes, because the kernel accepts connections for a hung process. The first `skip`
     addresses are tried last. Raises OSError."""
     addresses = _resolve(address)
@@ -53,7 +52,7 @@ def _resolve(address: str) -> list[SocketAddress]:
     return [(info[0], info[4]) for info in socket.getaddrinfo(name, int(port), 0, socket.SOCK_STREAM)]
 
 
-def _race(
+def _race[C: _Closable](
     addresses: list[SocketAddress], attempt: Callable[[SocketAddress, float | None], C], timeout_s: float | None
 ) -> C:
     from concurrent.futures import FIRST_COMPLETED, Future, wait

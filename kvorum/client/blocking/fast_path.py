@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Generator
 from types import coroutine
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from google.protobuf.message import DecodeError, Message
 
@@ -28,9 +28,6 @@ if TYPE_CHECKING:
     from kvorum.client.api import Method, StreamingMethod
     from kvorum.pb import rpc_pb2 as rpc
 
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
-T = TypeVar("T")
 
 MAX_SHARED_REQUEST_BYTES: Final = 64 << 10
 """A larger request gets a dedicated connection, because on a slow link the renewals would wait behind it."""
@@ -42,7 +39,7 @@ class Loop(Protocol):
     @property
     def in_loop_thread(self) -> bool: ...
 
-    def run(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
+    def run[T](self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
 
 
 class FastPathCore:
@@ -70,7 +67,9 @@ class FastPathCore:
     def resolve_timeout(self, timeout: Timeout) -> float | None:
         return timeout if isinstance(timeout, int | float) or timeout is None else self._settings.timeout_s
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         remaining: float | EllipsisType | None = timeout
         if self._settings.must_start_sync and not self._loop.in_loop_thread:
             await switch_to_loop()
@@ -107,7 +106,7 @@ class FastPathCore:
             await switch_to_loop()
         return await self._get_loop_core().renew(lease, timeout)
 
-    def replies(
+    def replies[Q: Message, R: Message](
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
         return self._get_loop_core().replies(method, request, endpoint=endpoint, timeout=timeout)
@@ -132,7 +131,7 @@ class FastPathCore:
             return False
         return True
 
-    def _try_fast_call(
+    def _try_fast_call[Q: Message, R: Message](
         self, method: Method[Q, R], request: Q, endpoint: str | None, timeout_s: float | None
     ) -> R | None:
         """Returns None to fall back to the event loop."""
@@ -173,6 +172,6 @@ class FastPathCore:
 
 
 @coroutine
-def switch_to_loop() -> Generator[None, None, None]:
+def switch_to_loop() -> Generator[None]:
     """Moves the rest of the awaiting coroutine to the client's event loop."""
     yield

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Generic, Self, TypeVar, cast
+from typing import Self, cast
 
 from kvorum.client.blocking.runner import Runner
 from kvorum.client.blocking.scoped import Scoped
@@ -19,10 +19,8 @@ from kvorum.client.recipes.tenures import Tenure, Tenures
 from kvorum.client.values import Text
 from kvorum.pb import rpc_pb2 as rpc
 
-H = TypeVar("H", bound=AsyncHold)
 
-
-class Hold(Scoped, Generic[H]):
+class Hold[H: AsyncHold](Scoped):
     """The base of locks and election terms. `with` acquires it, and never runs its body without it.
 
     A thread cannot be cancelled, so a long body should poll `lost` or `check`. After a loss the block raises LockLost.

@@ -9,14 +9,12 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvorum.base.runtime.platforms import WAIT_SLICE_S, new_background_loop
 from kvorum.client.exceptions import Closed
 from kvorum.client.interrupts import Undo
 from kvorum.errors import Code
-
-T = TypeVar("T")
 
 CANCEL_TIMEOUT_S: Final = 1.0
 """How long an interrupted caller waits for its call to be cancelled."""
@@ -25,7 +23,7 @@ STOP_TIMEOUT_S: Final = 2.0
 """How long tasks may take to clean up when the loop stops."""
 
 
-class _Job(Generic[T]):
+class _Job[T]:
     __slots__ = ("_coroutine", "_done", "_error", "_result", "_task", "is_finished")
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
@@ -94,7 +92,7 @@ class LoopRunner:
         self._stopped = False
         self._waiting: set[_Job[Any]] = set()
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result. It is cancelled if the caller is interrupted."""
         job = _Job(coroutine)
         try:

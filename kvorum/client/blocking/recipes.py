@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, Mapping, ValuesView
 from functools import partial, wraps
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from kvorum.client import forks
 from kvorum.client.blocking.runner import Runner, run_across_forks
@@ -24,12 +24,8 @@ from kvorum.client.recipes.stm import AsyncAttempt, Attempts, Level
 from kvorum.client.requests import LeaseId
 from kvorum.client.values import Change, KeyValue, Page, Text
 
-T = TypeVar("T")
-Q = TypeVar("Q", bound=AsyncQueue)
-P = ParamSpec("P")
 
-
-class BlockingFeed(Iterator[T]):
+class BlockingFeed[T](Iterator[T]):
     """An iterator that continues after an interrupted wait."""
 
     def __init__(self, runner: Runner, feed: AsyncIterator[T]) -> None:
@@ -47,7 +43,7 @@ class BlockingFeed(Iterator[T]):
             self._runner.run(self._feed.aclose())
 
 
-class _Wrapper(Generic[T]):
+class _Wrapper[T]:
     def __init__(self, runner: Runner, inner: T) -> None:
         self._runner = runner
         self._inner = inner
@@ -81,7 +77,7 @@ class DoubleBarrier(_Wrapper[AsyncDoubleBarrier]):
         self._runner.run(self._inner.leave())
 
 
-class _Consumer(_Wrapper[Q]):
+class _Consumer[Q: AsyncQueue](_Wrapper[Q]):
     def take(self, *, timeout: float | None = None) -> bytes:
         """The next item. Waits until there is one, or raises Timeout after `timeout` seconds. Interrupting it loses no
         item. An error whose `maybe_applied` is true means that an item may have been deleted."""
@@ -293,7 +289,9 @@ class Attempt(_Wrapper[AsyncAttempt]):
         self.delete(key)
 
 
-def atomic(runner: Runner, core: Core, function: Callable[Concatenate[Attempt, P], T], level: Level) -> Callable[P, T]:
+def atomic[**P, T](
+    runner: Runner, core: Core, function: Callable[Concatenate[Attempt, P], T], level: Level
+) -> Callable[P, T]:
 
     @wraps(function)
     def run(*args: P.args, **kwargs: P.kwargs) -> T:

@@ -6,7 +6,7 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kvorum.client import forks
 from kvorum.client.exceptions import Closed, Unavailable
@@ -16,8 +16,6 @@ from kvorum.errors import Code
 if TYPE_CHECKING:
     from kvorum.client.blocking.green_loop import GreenLoop
     from kvorum.client.blocking.loop_thread import LoopThread
-
-T = TypeVar("T")
 
 
 class Forked(Unavailable):
@@ -39,7 +37,7 @@ class Runner:
         forks.check()
         return self._thread is not None and self._thread.ident == threading.get_ident()
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result. Raises Closed after `close`."""
         forks.check()
         thread = self._thread
@@ -51,7 +49,7 @@ class Runner:
                 raise
         return thread.run(coroutine)
 
-    def acquire(self, start: Callable[[Undo], Coroutine[Any, Any, T]]) -> T:
+    def acquire[T](self, start: Callable[[Undo], Coroutine[Any, Any, T]]) -> T:
         """Run an operation that takes resources. They are given back unless this method returns."""
         undo = Undo()
         try:
@@ -67,7 +65,7 @@ class Runner:
             with suppress(Closed):  # a closed client renews nothing
                 (self._thread or self._ensure_started()).undo(undo, wait=wait)
 
-    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+    def iterate[T](self, items: AsyncIterator[T]) -> Iterator[T]:
         try:
             while not isinstance(item := self.run(_next_or_end(items)), _EndOfIteration):
                 yield item
@@ -112,7 +110,7 @@ class Runner:
         return thread
 
 
-def run_across_forks(run: Callable[[Coroutine[Any, Any, T]], T], start: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def run_across_forks[T](run: Callable[[Coroutine[Any, Any, T]], T], start: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Runs a wait that changes nothing. A greenlet that a forked child inherits starts it again there."""
     while True:
         try:
@@ -139,5 +137,5 @@ class _EndOfIteration:
     """Marks the end of an iteration."""
 
 
-async def _next_or_end(items: AsyncIterator[T]) -> T | _EndOfIteration:
+async def _next_or_end[T](items: AsyncIterator[T]) -> T | _EndOfIteration:
     return await anext(items, _EndOfIteration())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self
 
 from kvorum.client.blocking.watch_placement import WatchPlacement
 from kvorum.client.exceptions import Closed, EtcdError
@@ -13,8 +13,6 @@ from kvorum.client.values import Change
 from kvorum.client.watch import AsyncWatch, AsyncWatchReplies
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
-
-T = TypeVar("T")
 
 
 class Watch:
@@ -85,7 +83,7 @@ class WatchReplies:
         """The next response. Raises Timeout after `timeout` seconds, Closed after `close`, and Compacted."""
         return self._next_as(_unchanged, timeout)
 
-    def _next_as(self, convert: Callable[[rpc.WatchResponse], T], timeout: float | None = None) -> T:
+    def _next_as[T](self, convert: Callable[[rpc.WatchResponse], T], timeout: float | None = None) -> T:
         """If the caller is interrupted before it has the result, the response is fetched again."""
         inner = self._inner
         next_revision = inner.next_revision

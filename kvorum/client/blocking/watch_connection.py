@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 from weakref import WeakSet, ref
 
 from google.protobuf.message import Message
@@ -34,9 +34,6 @@ if TYPE_CHECKING:
     from kvorum.client.values import Change
     from kvorum.pb import rpc_pb2 as rpc
 
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
-T = TypeVar("T")
 
 MAX_CONNECTIONS: Final = 16
 """Per client. Further watches share the event loop's connection."""
@@ -135,7 +132,7 @@ class BlockingStreams:
     def closed(self) -> bool:
         return self._connections.closed
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run the coroutine and return its result. If a signal handler raises meanwhile, undelivered changes are
         fetched again."""
         replies = self._replies() if self._replies is not None else None
@@ -183,7 +180,7 @@ class BlockingStreams:
     def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
         return reply
 
-    async def call(self, method: Method[Q, R], request: Q) -> R:
+    async def call[Q: Message, R: Message](self, method: Method[Q, R], request: Q) -> R:
         try:
             reply: R = self._connections.run(
                 self._connections.core.call(method, request, timeout=self._cap_to_deadline(self.timeout_s))

@@ -10,7 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client import api, forks
 from kvorum.client.blocking import activity
@@ -25,7 +25,6 @@ from kvorum.client.watch import AsyncWatchReplies
 if TYPE_CHECKING:
     from kvorum.client.core import Core
 
-T = TypeVar("T")
 
 CHECK_TIMEOUT_S: Final = 0.5
 """For the read that precedes a move. The watch's reader waits meanwhile."""
@@ -64,7 +63,7 @@ class WatchPlacement:
         """Whether the client is closed."""
         return self._runner.closed or (self._connections is not None and self._connections.closed)
 
-    def control(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def control[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine that waits for no response. Any thread or signal handler may call it."""
         forks.check()
         with self._lock:
@@ -76,7 +75,7 @@ class WatchPlacement:
         self._place()
         self._run(self._replies.open())
 
-    def wait(self, wanted: Callable[[], Coroutine[Any, Any, T]], timeout_s: float | None) -> T:
+    def wait[T](self, wanted: Callable[[], Coroutine[Any, Any, T]], timeout_s: float | None) -> T:
         """Waits for the watch's next response, in its only reading thread. Raises Timeout."""
         deadline, remaining_s = Deadline(timeout_s), timeout_s
         while True:
@@ -91,7 +90,7 @@ class WatchPlacement:
                     raise
             remaining_s = deadline.remaining_s
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         core = self._replies._core
         return core.run(coroutine) if isinstance(core, BlockingStreams) else self._runner.run(coroutine)
 

@@ -110,7 +110,7 @@ class ClusterCalls:
             share_s = None if remaining_s is None else remaining_s / (len(endpoints) - number + 1)  # one may hang
             try:
                 status = await self.status(endpoint, timeout=share_s)
-            except (Unavailable, TimedOut):
+            except Unavailable, TimedOut:
                 continue
             if status.is_leader:
                 request = rpc.MoveLeaderRequest(targetID=to)

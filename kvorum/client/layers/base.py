@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager
 
+from google.protobuf.message import Message
+
 from kvorum.base.wire.client import Call
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream
-from kvorum.client.api import Method, Q, R, StreamingMethod
+from kvorum.client.api import Method, StreamingMethod
 from kvorum.client.cleanup import Cleanup
 from kvorum.client.core import Core
 from kvorum.client.interfaces import Timeout
@@ -41,7 +43,9 @@ class CoreLayer(Core):
     def cleanup(self) -> Cleanup:
         return self._wrapped.cleanup
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         return await self._wrapped.call(method, request, endpoint=endpoint, timeout=timeout)
 
     async def stream(self, path: str, *, endpoint: str | None = None, timeout_s: float | None = None) -> Call:
@@ -50,7 +54,7 @@ class CoreLayer(Core):
     async def open(self, path: str, handler: CallHandler) -> tuple[ClientStream, str]:
         return await self._wrapped.open(path, handler)
 
-    def replies(
+    def replies[Q: Message, R: Message](
         self, method: StreamingMethod[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = None
     ) -> AsyncIterator[R]:
         return self._wrapped.replies(method, request, endpoint=endpoint, timeout=timeout)

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
+from google.protobuf.message import Message
+
 from kvorum.base.protocol import prefixes
 from kvorum.base.protocol.prefixes import KeyPrefix
 from kvorum.base.wire.grpc.calls import ignore
 from kvorum.client import api
-from kvorum.client.api import Method, Q, R
+from kvorum.client.api import Method
 from kvorum.client.core import Core
 from kvorum.client.interfaces import Timeout
 from kvorum.client.layers.base import CoreLayer
@@ -37,7 +39,9 @@ class PrefixedCore(CoreLayer):
         super().__init__(wrapped)
         self._prefix = KeyPrefix(prefix)
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         add_prefix, strip_prefix = _REWRITES.get(method.path, (ignore, ignore))
         add_prefix(self._prefix, prefixed := copy_message(request))
         reply = await self._wrapped.call(method, prefixed, endpoint=endpoint, timeout=timeout)
@@ -55,7 +59,7 @@ class PrefixedCore(CoreLayer):
         return reply
 
 
-def copy_message(message: Q) -> Q:
+def copy_message[Q: Message](message: Q) -> Q:
     copy = type(message)()
     copy.CopyFrom(message)
     return copy

@@ -10,8 +10,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from google.protobuf.message import Message
+
 from kvorum.client import api
-from kvorum.client.api import Method, Q, R
+from kvorum.client.api import Method
 from kvorum.client.core import Core
 from kvorum.client.exceptions import RolledBack, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
@@ -31,7 +33,9 @@ class OrderedCore(CoreLayer):
         super().__init__(wrapped)
         self._max_revision_seen = 0
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         """Raises Unavailable when all members lag, and RolledBack, once, after a rollback."""
         if method.path != api.RANGE.path:
             reply: Any = await self._wrapped.call(method, request, endpoint=endpoint, timeout=timeout)

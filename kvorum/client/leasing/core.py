@@ -6,11 +6,13 @@ import asyncio
 import time
 from typing import Any, Final
 
+from google.protobuf.message import Message
+
 from kvorum.base.upstream.interfaces import SentCall
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.base.wire.grpc.calls import CallHandler, ClientStream, Fields, UnaryDone
 from kvorum.client import api, forks
-from kvorum.client.api import Method, Q, R
+from kvorum.client.api import Method
 from kvorum.client.core import Core
 from kvorum.client.exceptions import error_from_status, may_be_applied
 from kvorum.client.interfaces import Deadline, Timeout
@@ -56,7 +58,9 @@ class LeasingCore(CoreLayer):
         transport, self._transport = self._transport, None
         return transport
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         path = method.path
         if endpoint is not None or path not in LEASED_METHODS:
             return await self._wrapped.call(method, request, endpoint=endpoint, timeout=timeout)

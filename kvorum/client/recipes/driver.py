@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
@@ -19,8 +19,6 @@ from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb import rpc_pb2 as rpc
 
-T = TypeVar("T")
-
 POLL_INTERVAL_S: Final = 1.0
 """How often a recipe reads its keys while the tenant is at its limit of watches."""
 
@@ -29,7 +27,7 @@ _METHODS: Final[dict[type[Message], Method[Any, Any]]] = {
 }
 
 
-async def run_recipe(core: Core, steps: Steps[T], deadline_at: float | None = None) -> T:
+async def run_recipe[T](core: Core, steps: Steps[T], deadline_at: float | None = None) -> T:
     """Run a recipe and return its result. Raises EtcdError, and LockTimeout at `deadline_at` (monotonic clock). The
     caller cleans up."""
     for step in (recipe := Stepper(steps)):
@@ -57,7 +55,7 @@ async def call_with_retries(
     while True:
         try:
             return await core.call(method, request)
-        except (Unavailable, Timeout, Busy):
+        except Unavailable, Timeout, Busy:
             if deadline_at is not None and time.monotonic() >= deadline_at:
                 raise
         backoff_s = CALL_BACKOFF.after(backoff_s)

@@ -6,21 +6,18 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from kvorum.client import forks
 
-T = TypeVar("T")
 
-
-class Feed(AsyncIterator[T], forks.Checked):
+class Feed[T](AsyncIterator[T], forks.Checked):
     """Advances a generator in a task of its own. `start` creates the generator, and again after an error or a fork."""
 
     _step: asyncio.Task[Exception | None] | None = None
 
-    def __init__(self, start: Callable[[], AsyncGenerator[T, None]]) -> None:
+    def __init__(self, start: Callable[[], AsyncGenerator[T]]) -> None:
         self._start = start
-        self._source: AsyncGenerator[T, None] | None = None
+        self._source: AsyncGenerator[T] | None = None
         self._has_ended = False
         self.ready: deque[T] = deque()
         """The next item, once it has arrived."""
@@ -70,7 +67,7 @@ class Feed(AsyncIterator[T], forks.Checked):
                 self._step.get_loop().call_soon_threadsafe(self._step.cancel)
 
 
-async def _advance(source: AsyncGenerator[T, None], ready: deque[T]) -> Exception | None:
+async def _advance[T](source: AsyncGenerator[T], ready: deque[T]) -> Exception | None:
     """Returns the error instead of raising it, because the feed may be dropped before it asks."""
     try:
         ready.append(await anext(source))

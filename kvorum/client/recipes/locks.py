@@ -309,7 +309,7 @@ async def leader(core: Core, name: Text, timeout: Timeout = ...) -> KeyValue | N
     return values.key_value_from_proto(reply.kvs[0]) if reply.kvs else None
 
 
-async def leaders(core: Core, name: Text) -> AsyncGenerator[KeyValue, None]:
+async def leaders(core: Core, name: Text) -> AsyncGenerator[KeyValue]:
     last = None
     for step in (recipe := protocol.Stepper(protocol.observe(to_bytes(name)))):
         if isinstance(step, protocol.Notify):

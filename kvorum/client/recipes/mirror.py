@@ -25,7 +25,7 @@ class AsyncMirror:
         """Yield all keys at one revision, in pages."""
         start, end = key_range_of(prefix=self._prefix)
 
-        async def remaining_pages() -> AsyncGenerator[Page, None]:
+        async def remaining_pages() -> AsyncGenerator[Page]:
             nonlocal start
             async for page in iter_pages(self._core, (start, end), revision=self.revision):
                 self.revision = page.revision
@@ -40,7 +40,7 @@ class AsyncMirror:
         lacks."""
         return Feed(self._changes)
 
-    async def _changes(self) -> AsyncGenerator[Change, None]:
+    async def _changes(self) -> AsyncGenerator[Change]:
         range_start, range_end = key_range_of(prefix=self._prefix)
         request = rpc.WatchCreateRequest(key=range_start, range_end=range_end, start_revision=self.revision + 1)
         async with AsyncWatch(self._core, request, seen=self.revision) as watch:

@@ -83,7 +83,7 @@ class AsyncService:
         """Yield all instances now, and again after each change."""
         return Feed(self._watch)
 
-    async def _watch(self) -> AsyncGenerator[Instances, None]:
+    async def _watch(self) -> AsyncGenerator[Instances]:
         instances, revision = await self._list_instances(self._core, ...)
         yield Instances(instances)
         while True:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator
 from contextlib import suppress
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -67,12 +67,11 @@ class Notify(NamedTuple):
 
 
 Step = TxnRequest | RangeRequest | DeleteRangeRequest | LeaseGrantRequest | NextEvent | Notify
-T = TypeVar("T")
-Steps = Generator[Step, Any, T]
+type Steps[T] = Generator[Step, Any, T]
 Recipe = Steps[None]
 
 
-class Stepper(Generic[T]):
+class Stepper[T]:
     """Iterates over a recipe's steps. The driver sets `outcome` for each, and reads `result` after the last."""
 
     result: T

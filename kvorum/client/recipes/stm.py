@@ -10,7 +10,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import wraps
-from typing import Any, Concatenate, Final, Literal, ParamSpec, TypeVar
+from typing import Any, Concatenate, Final, Literal
 
 from kvorum.base.backoff import Backoff
 from kvorum.client import api, values
@@ -19,9 +19,6 @@ from kvorum.client.exceptions import Compacted
 from kvorum.client.operations import Condition, Delete, Key, Put
 from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.pb import rpc_pb2 as rpc
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 Level = Literal["snapshot", "serializable", "repeatable", "committed"]
 """The isolation level. With `snapshot`, all reads are at one revision, and no key that was read or written has changed
@@ -147,7 +144,7 @@ class Attempts:
         self._prefetched, self._revision = {}, 0
 
 
-def atomic(
+def atomic[**P, T](
     core: Core, function: Callable[Concatenate[AsyncAttempt, P], Awaitable[T]], level: Level
 ) -> Callable[P, Coroutine[Any, Any, T]]:
 

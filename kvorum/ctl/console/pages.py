@@ -48,7 +48,7 @@ def _usage_error(error: OSError | ValueError) -> EtcdError:
     if isinstance(error, HTTPError) and error.code in _OUTAGE_STATUSES:
         try:
             cause = orjson.loads(error.read())["message"]
-        except (OSError, ValueError, KeyError):  # A load balancer has responded.
+        except OSError, ValueError, KeyError:  # A load balancer has responded.
             cause = str(error)
         return EtcdError(f"The proxy cannot read from the cluster: {cause}", Code.UNAVAILABLE)
     needs = "a kvorum proxy with the console enabled, and --user where authentication is enabled"

@@ -5,12 +5,13 @@ from __future__ import annotations
 import secrets
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar, assert_never
+from typing import Any, Final, assert_never
+
+from google.protobuf.message import Message
 
 from kvorum import AsyncClient, EtcdError, errors
 from kvorum.base.protocol import methods
 from kvorum.client import api
-from kvorum.client.api import Q, R
 from kvorum.client.calls.auth import Access
 from kvorum.client.calls.catalog import settings_from_proto, with_changes
 from kvorum.client.values import Keyspace, KeyspaceSettings
@@ -25,8 +26,6 @@ from kvorum.pb.operator_pb2 import ClusterSettings, DescribeRequest, Description
 from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.tools.source.interfaces import gather_or_cancel
 from kvorum.tools.source.operator_client import DESCRIBE, state_name
-
-T = TypeVar("T")
 
 IN_FLIGHT: Final = 16
 """A member hashes that many passwords well within the default timeout."""
@@ -102,10 +101,10 @@ class LiveCluster:
     async def _read_role(self, name: str) -> identity.RoleGetResponse:
         return await self._call(_ROLE_GET, rpc.AuthRoleGetRequest(role=name))
 
-    async def _call(self, method: api.Method[Q, R], request: Q) -> R:
+    async def _call[Q: Message, R: Message](self, method: api.Method[Q, R], request: Q) -> R:
         return await long_jobs.call(self._client, method, request)
 
-    async def _call_if_served(self, method: api.Method[Q, R], request: Q) -> R | None:
+    async def _call_if_served[Q: Message, R: Message](self, method: api.Method[Q, R], request: Q) -> R | None:
         try:
             return await long_jobs.call(self._client, method, request, outage_s=0)
         except EtcdError as error:
@@ -218,7 +217,7 @@ class LiveCluster:
         await self._client.call(method, method.request(role=role, key=scope.key, range_end=scope.range_end))
 
 
-async def _with_retries(request: Callable[[], Awaitable[T]]) -> T:
+async def _with_retries[T](request: Callable[[], Awaitable[T]]) -> T:
     return await long_jobs.with_retries(request, long_jobs.Retries().wait)
 
 

@@ -7,13 +7,11 @@ import tempfile
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import IO, Any, Final, Generic, NamedTuple, TypeVar
+from typing import IO, Any, Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.times import format_time
 from kvorum.pb.mvcc_pb2 import KeyValue
-
-T = TypeVar("T")
 
 TXN_BYTES: Final = 1 << 20
 """A server accepts 1.5 MiB by default."""
@@ -105,7 +103,7 @@ def split(writes: Iterable[Write], limits: TxnLimits) -> list[list[Write]]:
     return [*filter(None, map(batcher.add, writes)), batcher.writes]
 
 
-class DiskList(Generic[T]):
+class DiskList[T]:
     """A list in a file, which is written first and then read."""
 
     def __init__(self, file: IO[bytes]) -> None:

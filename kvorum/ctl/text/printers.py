@@ -1,5 +1,7 @@
 """Prints keys, values and events in kvorumctl's `simple` and `fields` output formats."""
 
+from __future__ import annotations
+
 from binascii import hexlify
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -42,7 +44,7 @@ class Style(NamedTuple):
         return f"{number:016x}" if self.hex else str(number)
 
 
-def simple_pair(pair: "KeyValue", style: Style) -> bytes:
+def simple_pair(pair: KeyValue, style: Style) -> bytes:
     value = style.format_bytes(pair.value) + b"\n"
     if style.value_only:
         return value
@@ -50,30 +52,30 @@ def simple_pair(pair: "KeyValue", style: Style) -> bytes:
     return (style.colourize(key, CYAN) if style.colours else key) + b"\n" + value
 
 
-def _simple_pairs(pairs: "Iterable[KeyValue]", style: Style) -> bytes:
+def _simple_pairs(pairs: Iterable[KeyValue], style: Style) -> bytes:
     return b"".join([simple_pair(pair, style) for pair in pairs])
 
 
-def simple_range(reply: "RangeResponse", style: Style) -> bytes:
+def simple_range(reply: RangeResponse, style: Style) -> bytes:
     return _simple_pairs(reply.kvs, style)
 
 
-def simple_put(reply: "PutResponse", style: Style) -> bytes:
+def simple_put(reply: PutResponse, style: Style) -> bytes:
     return b"OK\n" + (simple_pair(reply.prev_kv, style) if reply.HasField("prev_kv") else b"")
 
 
-def simple_delete(reply: "DeleteRangeResponse", style: Style) -> bytes:
+def simple_delete(reply: DeleteRangeResponse, style: Style) -> bytes:
     return b"%d\n" % reply.deleted + _simple_pairs(reply.prev_kvs, style)
 
 
-def simple_txn(reply: "TxnResponse", style: Style) -> bytes:
+def simple_txn(reply: TxnResponse, style: Style) -> bytes:
     parts = [b"SUCCESS\n" if reply.succeeded else b"FAILURE\n"]
     for op_response in reply.responses:
         parts += [b"\n", _simple_op(op_response, style)]
     return b"".join(parts)
 
 
-def _simple_op(op_response: "ResponseOp", style: Style) -> bytes:
+def _simple_op(op_response: ResponseOp, style: Style) -> bytes:
     kind = op_response.WhichOneof("response")
     if kind == "response_range":
         return simple_range(op_response.response_range, style)
@@ -84,7 +86,7 @@ def _simple_op(op_response: "ResponseOp", style: Style) -> bytes:
     return simple_txn(op_response.response_txn, style)
 
 
-def simple_events(events: "Iterable[Event]", style: Style) -> bytes:
+def simple_events(events: Iterable[Event], style: Style) -> bytes:
     parts = []
     for event in events:
         name = EVENT_TYPE_NAMES[event.type]
@@ -95,7 +97,7 @@ def simple_events(events: "Iterable[Event]", style: Style) -> bytes:
     return b"".join(parts)
 
 
-def fields_header(header: "ResponseHeader", style: Style) -> str:
+def fields_header(header: ResponseHeader, style: Style) -> str:
     revision = f'"Revision" : {header.revision}\n' if header.revision else ""
     return (
         f'"ClusterID" : {style.format_id(header.cluster_id)}\n"MemberID" : {style.format_id(header.member_id)}\n'
@@ -103,7 +105,7 @@ def fields_header(header: "ResponseHeader", style: Style) -> str:
     )
 
 
-def fields_pair(pair: "KeyValue", style: Style, name_prefix: str = "") -> str:
+def fields_pair(pair: KeyValue, style: Style, name_prefix: str = "") -> str:
     return (
         f'"{name_prefix}Key" : {quoted(pair.key)}\n'
         f'"{name_prefix}CreateRevision" : {pair.create_revision}\n'
@@ -118,22 +120,22 @@ def format_bool(value: bool) -> str:
     return "true" if value else "false"
 
 
-def fields_range(reply: "RangeResponse", style: Style) -> str:
+def fields_range(reply: RangeResponse, style: Style) -> str:
     pairs = "".join([fields_pair(pair, style) for pair in reply.kvs])
     return f'{fields_header(reply.header, style)}{pairs}"More" : {format_bool(reply.more)}\n"Count" : {reply.count}\n'
 
 
-def fields_put(reply: "PutResponse", style: Style) -> str:
+def fields_put(reply: PutResponse, style: Style) -> str:
     previous = fields_pair(reply.prev_kv, style, "Prev") if reply.HasField("prev_kv") else ""
     return fields_header(reply.header, style) + previous
 
 
-def fields_delete(reply: "DeleteRangeResponse", style: Style) -> str:
+def fields_delete(reply: DeleteRangeResponse, style: Style) -> str:
     previous = "".join([fields_pair(pair, style, "Prev") for pair in reply.prev_kvs])
     return f'{fields_header(reply.header, style)}"Deleted" : {reply.deleted}\n{previous}'
 
 
-def fields_txn(reply: "TxnResponse", style: Style) -> str:
+def fields_txn(reply: TxnResponse, style: Style) -> str:
     parts = [fields_header(reply.header, style), f'"Succeeded" : {format_bool(reply.succeeded)}\n']
     for op_response in reply.responses:
         kind = op_response.WhichOneof("response")
@@ -148,7 +150,7 @@ def fields_txn(reply: "TxnResponse", style: Style) -> str:
     return "".join(parts)
 
 
-def fields_events(reply: "WatchResponse", style: Style) -> str:
+def fields_events(reply: WatchResponse, style: Style) -> str:
     parts = [fields_header(reply.header, style)]
     for event in reply.events:
         parts.append(f'"Type" : {EVENT_TYPE_NAMES[event.type]}\n')

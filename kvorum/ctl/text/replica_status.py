@@ -53,7 +53,7 @@ def format_cluster_status(rows: Sequence[dict[str, Any]], summary: dict[str, Any
         note = row["error"] or ("moved to another cluster" if row["source_moved"] else "")
         table.append([*("-" if row[column] is None else str(row[column]) for column in columns), note])
     widths = [max(map(len, cells)) for cells in zip(*table, strict=True)]
-    lines = ["  ".join(map(str.ljust, cells, widths)).rstrip() for cells in table]
+    lines = ["  ".join(map(str.ljust, cells, widths, strict=True)).rstrip() for cells in table]
     lag = "unknown" if summary["lag_seconds"] is None else f"{summary['lag_seconds']:.1f} s"
     total = f"Replicas: {summary['replicas']}, of which {summary['failed']} have failed. The largest lag is {lag}"
     return "\n".join([*lines, total if summary["replicas"] else "The cluster has no replica", ""])

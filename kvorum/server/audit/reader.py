@@ -89,7 +89,7 @@ def _parse(raw: str) -> Entry | None:
         is_valid = time.tzinfo is not None and 1970 <= time.year < 3000 and "method" in line and _has_valid_types(line)
         if is_valid and all("op" in op and "key" in op and _has_valid_types(op) for op in line.get("ops", ())):
             return Entry(time.timestamp(), line)
-    except (ValueError, TypeError, KeyError, AttributeError):
+    except ValueError, TypeError, KeyError, AttributeError:
         return None
     return None
 

@@ -330,6 +330,6 @@ def _transferred_bytes(client: ClientProtocol) -> int:
         return 0
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTES.size)
-    except (AttributeError, OSError):  # A sandbox may lack these statistics.
+    except AttributeError, OSError:  # A sandbox may lack these statistics.
         return 0
     return int(sum(_TCP_BYTES.unpack(info))) if len(info) == _TCP_BYTES.size else 0

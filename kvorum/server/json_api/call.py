@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import orjson
 
@@ -18,8 +18,6 @@ from kvorum.server.json_api import messages as json_messages
 from kvorum.server.json_api.messages import JsonError
 from kvorum.server.json_api.objects import JsonObjectSplitter
 from kvorum.server.json_api.routes import JsonRoute
-
-R = TypeVar("R", bound=Route)
 
 HTTP_STATUS: Final = {
     Code.OK: 200,
@@ -93,7 +91,7 @@ class CallSettings(NamedTuple):
         return 2 * self.message_bytes + 65_536
 
 
-class GatewayCall(Generic[R]):
+class GatewayCall[R: Route]:
     """The request, deadline and counts of a unary or streaming call."""
 
     __slots__ = ("_grpc_route", "_is_counted", "_objects", "_request", "_route", "_settings", "_timer", "head", "peer")

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from kvorum.base.protocol.watch_replies import Reply
 from kvorum.base.wire.routes import ReplyStream
 
-V = TypeVar("V")
 
-
-class WatchIds(dict[bytes, V]):
+class WatchIds[V](dict[bytes, V]):
     """Watches by their encoded ID fields. Change it only through its own methods."""
 
     __slots__ = ("_by_length",)

@@ -7,7 +7,7 @@ reads as fast as the server sends gets every event sooner from a common scan.
 
 from collections.abc import Collection, Hashable
 from operator import attrgetter
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 MEMORY_S: Final = 1.0
 """A reader's earlier times fade with this half-life."""
@@ -34,9 +34,6 @@ class ParkedWatch(Protocol):
 
     @property
     def spec(self) -> Hashable: ...
-
-
-P = TypeVar("P", bound=ParkedWatch)
 
 
 class ReaderPace:
@@ -80,7 +77,7 @@ class ResumeOrder:
         self._rounds = 0
         self._recent_bytes = {key: size * DECAY for key, size in self._recent_bytes.items() if size > MIN_RECENT_BYTES}
 
-    def next_round(self, parked: Collection[P]) -> list[P]:
+    def next_round[P: ParkedWatch](self, parked: Collection[P]) -> list[P]:
         """Returns the watches to resume next, which are those that are furthest behind.
 
         Any that have had at most half as many bytes come first: they need little of the stream, and would otherwise

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from google.protobuf.message import DecodeError
 
@@ -27,8 +27,6 @@ MAX_PENDING_BYTES: Final = 1 << 20
 
 _SMALL_IDS: Final = {watch_id: watch_id_field(watch_id) for watch_id in range(4096)}
 
-W = TypeVar("W")
-
 
 def _id_field_of(watch_id: int) -> bytes:
     """Small IDs are interned, because many streams use the same few."""
@@ -40,7 +38,7 @@ def rejection_text(code: int, text: str) -> str:
     return f"rpc error: code = {errors.CODE_NAMES.get(code, code)} desc = {text}"
 
 
-class BaseWatchStream(ABC, Generic[W]):
+class BaseWatchStream[W](ABC):
     """Without `waiters`, its creates never wait for memory."""
 
     # Python stores at most 30 other attributes compactly.

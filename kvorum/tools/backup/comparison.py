@@ -171,7 +171,7 @@ async def _look_up(sample: Sample, backup: Backup, timeline: Timeline) -> tuple[
                 for row, kv in moment.rows():
                     if (sampled := sample.rows.get(row[:MARK_BYTES])) is not None:
                         (shared if sampled == _digest(row, kv) else conflicts).add(row)
-        except (Damage, WrongKey):
+        except Damage, WrongKey:
             continue  # an unreadable period proves nothing, so the result errs towards UNKNOWN
     first_conflict = min(conflicts, default=b"\xff")
     return {row for row in shared if row < first_conflict}, bool(conflicts)

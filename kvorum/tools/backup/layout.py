@@ -21,7 +21,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
@@ -48,10 +48,6 @@ INACTIVE: Final = "it has no active copy at --endpoints"
 READ_AHEAD: Final = 6
 """The number of objects that a reader downloads at once."""
 _LOAD_ATTEMPTS: Final = 10
-
-M = TypeVar("M", Index, BaseContents, Receipt, Segment)
-T = TypeVar("T")
-R = TypeVar("R")
 
 
 def manifest_name(sequence: int) -> str:
@@ -160,7 +156,9 @@ async def load(objects: Objects, sequence: int) -> Committed:
     return Committed(sequence, manifest, index)
 
 
-async def read_message(objects: Objects, name: str, kind: type[M], backup_id: int) -> M:
+async def read_message[M: (Index, BaseContents, Receipt, Segment)](
+    objects: Objects, name: str, kind: type[M], backup_id: int
+) -> M:
     """Reads and parses an object. Raises DamagedObject if it is invalid or belongs to another backup."""
     try:
         message = kind.FromString(await objects.read(name))
@@ -171,7 +169,9 @@ async def read_message(objects: Objects, name: str, kind: type[M], backup_id: in
     return message
 
 
-async def read_ahead(items: Iterable[T], read: Callable[[T], Coroutine[Any, Any, R]]) -> AsyncGenerator[tuple[T, R]]:
+async def read_ahead[T, R](
+    items: Iterable[T], read: Callable[[T], Coroutine[Any, Any, R]]
+) -> AsyncGenerator[tuple[T, R]]:
     """Yields each item with the result of reading it, in order, while the next few reads are in flight.
 
     A read's error is raised only when its item is reached.

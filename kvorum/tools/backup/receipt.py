@@ -31,7 +31,7 @@ async def later_sequence(objects: Objects, sequence: int, manifest: Manifest) ->
     """Returns the sequence of a manifest that is proven to have followed this one, or 0."""
     try:
         received = (await layout.read_message(objects, NAME, Receipt, manifest.backup_id)).sequence
-    except (Damage, WrongKey):  # it is being replaced, or predates a new key
+    except Damage, WrongKey:  # it is being replaced, or predates a new key
         received = 0
     if received > sequence + 1:
         return received
@@ -48,7 +48,7 @@ async def _has_later_changes(objects: Objects, sequence: int, manifest: Manifest
         name = layout.changes_name(position, manifest.writer)
         try:
             segment = await layout.read_message(objects, name, Segment, manifest.backup_id)
-        except (Damage, WrongKey):
+        except Damage, WrongKey:
             break
         if (segment.sequence or commit) > sequence + 1:
             return True

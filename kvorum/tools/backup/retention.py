@@ -14,13 +14,10 @@ serves. There is no cutoff while the index has a *doubt*, which is a source that
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, MutableSequence, Sequence
-from typing import TypeVar
 
 from kvorum.pb.backup_pb2 import BaseContents, Index, Timeline
 from kvorum.tools.backup import layout
 from kvorum.tools.backup.writer import assert_restorable
-
-T = TypeVar("T")
 
 
 def cutoff_ms(index: Index, retention_ms: int, backup_ms: int, unix_ms: int) -> int:
@@ -104,7 +101,7 @@ def _first_position(index: Index) -> int:
     return min((timeline.first_position for timeline in index.timelines), default=0)
 
 
-def _remove(items: MutableSequence[T], is_unneeded: Callable[[T], bool]) -> bool:
+def _remove[T](items: MutableSequence[T], is_unneeded: Callable[[T], bool]) -> bool:
     offsets = [offset for offset, item in enumerate(items) if is_unneeded(item)]
     for offset in reversed(offsets):
         del items[offset]

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable
 from contextlib import aclosing
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum.pb.backup_pb2 import Base, BaseContents, Index, Manifest, Part, Segment, Timeline
 from kvorum.tools.backup import layout
@@ -25,10 +25,8 @@ _UNKNOWN_END: Final = 1 << 62
 _CHECKED_CHANGES: Final = 16
 _CHECKED_RESTARTS: Final = 32
 
-T = TypeVar("T")
 
-
-async def _if_intact(read: Awaitable[T]) -> T | None:
+async def _if_intact[T](read: Awaitable[T]) -> T | None:
     try:
         return await read
     except Damage:

@@ -16,7 +16,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum.pb.backup_pb2 import Index
 from kvorum.tools.backup import layout, manifests
@@ -29,8 +29,6 @@ RESERVED_INDEXES: Final = 4
 """The reserve holds this many times the index's size: an interrupted commit and the one that prunes each write an index
 and a manifest, which is no larger."""
 RETRY_S: Final = 2.0
-
-T = TypeVar("T")
 
 
 class Space:
@@ -111,7 +109,7 @@ class Space:
         for number in range(count):
             await self._retry(partial(self._objects.store.delete, layout.reserve_name(number)))
 
-    async def with_reserve(self, step: Callable[[], Awaitable[T]], newest: layout.Committed | None) -> T:
+    async def with_reserve[T](self, step: Callable[[], Awaitable[T]], newest: layout.Committed | None) -> T:
         """Runs a step of the writer's start, which has to succeed on a full store too, or nothing is ever pruned."""
         failures = 0
         while True:

@@ -199,7 +199,7 @@ class Move:
         async with seed_replica(source, self._importer, without_quota(origin.settings)) as (replica, follower):
             try:
                 return await self._follow_and_cut_over(origin, replica, follower)
-            except (ReplicationError, asyncio.CancelledError):
+            except ReplicationError, asyncio.CancelledError:
                 try:
                     aborted = await self._abort_cutover(origin, replica)
                     # A restore of the source may be the very cause of the failure, so `origin` is out of date.

@@ -16,7 +16,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Any, Final, NoReturn, Protocol, TypeVar
+from typing import Any, Final, NoReturn, Protocol
 
 from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import Changes, ClusterSettings, Description, Progress
@@ -34,8 +34,6 @@ from kvorum.tools.source.interfaces import (
     with_retries,
 )
 from kvorum.tools.source.operator_client import auth_version
-
-T = TypeVar("T")
 
 POLL_S: Final = 0.2
 """The interval between polls of the source, and therefore the resolution of the measured lag."""
@@ -117,7 +115,7 @@ class ReplicationSession:
         if pair.verified is not None:
             self._record_verification(pair.verified)
 
-    async def run(self, main: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, main: Coroutine[Any, Any, T]) -> T:
         """Copies events to the replica until `main` returns. The caller must run the pipeline's `read` meanwhile."""
         return await run_with_background(main, self._pipeline.write(self._claim), self._track_source())
 

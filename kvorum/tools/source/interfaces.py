@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 
@@ -25,9 +25,6 @@ from kvorum.pb.rpc_pb2 import WatchCreateRequest
 if TYPE_CHECKING:
     from kvorum.tools.source.snapshot_file import SnapshotFile
 
-Q = TypeVar("Q", bound=Message)
-R = TypeVar("R", bound=Message)
-T = TypeVar("T")
 
 IN_PROGRESS: Final = (Attempt.OPEN, Attempt.SEALED)
 """The phases in which an attempt at a cutover can still promote the replica, so that its source may be frozen."""
@@ -72,7 +69,9 @@ class Connection(Protocol):
     @property
     def endpoints(self) -> tuple[str, ...]: ...
 
-    async def call(self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...) -> R:
+    async def call[Q: Message, R: Message](
+        self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
+    ) -> R:
         """Makes a unary call. The cluster may receive the request more than once."""
 
     def watch(self, path: str, request: WatchCreateRequest, *, endpoint: str | None = None) -> AsyncGenerator[bytes]:
@@ -117,7 +116,7 @@ async def cancel_and_wait(tasks: Iterable[asyncio.Future[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def gather_or_cancel(*steps: Awaitable[T]) -> list[T]:
+async def gather_or_cancel[T](*steps: Awaitable[T]) -> list[T]:
     """Runs steps concurrently. The first error cancels the others and, unlike in a TaskGroup, is raised unwrapped."""
     tasks = [asyncio.ensure_future(step) for step in steps]
     try:
@@ -126,7 +125,7 @@ async def gather_or_cancel(*steps: Awaitable[T]) -> list[T]:
         await cancel_and_wait(tasks)
 
 
-async def run_with_background(main: Coroutine[Any, Any, T], *background: Coroutine[Any, Any, Any]) -> T:
+async def run_with_background[T](main: Coroutine[Any, Any, T], *background: Coroutine[Any, Any, Any]) -> T:
     """Returns the result of `main`, and runs the `background` loops meanwhile.
 
     Whichever task finishes first, normally `main`, supplies the result or the error, and the others are cancelled.
@@ -146,7 +145,7 @@ async def listening_endpoints(connection: Connection, endpoints: Sequence[str]) 
     return [endpoint for endpoint, listens in zip(endpoints, results, strict=True) if listens]
 
 
-async def with_retries(step: Callable[[], Awaitable[T]]) -> T:
+async def with_retries[T](step: Callable[[], Awaitable[T]]) -> T:
     """Runs an idempotent step, and retries it after a TransientError until it has tried MAX_ATTEMPTS times."""
     for _ in range(MAX_ATTEMPTS - 1):
         try:

@@ -17,6 +17,8 @@ from contextlib import asynccontextmanager
 from copy import copy
 from typing import Any, Final
 
+from google.protobuf.message import Message
+
 from kvorum import errors
 from kvorum.base.etcd_files import checksum
 from kvorum.base.protocol.keyspaces import ANY_EPOCH, path_prefix
@@ -33,7 +35,7 @@ from kvorum.errors import Code, Status
 from kvorum.pb.operator_pb2 import ReplicateRequest, Users
 from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse, WatchCreateRequest, WatchRequest
 from kvorum.tools.scrape import http_context, read_metrics
-from kvorum.tools.source.interfaces import Q, R, ReplicationError, TransientError, WrongRole, gather_or_cancel
+from kvorum.tools.source.interfaces import ReplicationError, TransientError, WrongRole, gather_or_cancel
 from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 from kvorum.tools.source.splitting import WatchSplitter
 from kvorum.tools.v2_client import client as v2
@@ -73,7 +75,7 @@ class ClusterConnection:
     async def aclose(self) -> None:
         await self._core.close()
 
-    async def call(
+    async def call[Q: Message, R: Message](
         self, method: api.Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
     ) -> R:
         """Makes a unary call, and tries the next endpoint after a temporary failure, at most once per endpoint.

@@ -284,7 +284,7 @@ def _send(connection: Connection, method: str, target: str, body: bytes | None, 
     """False if the member closed the connection first. It may have rejected a large body, so the response decides."""
     try:
         connection.request(method, target, body, headers)
-    except (ConnectionError, ssl.SSLEOFError):
+    except ConnectionError, ssl.SSLEOFError:
         return False
     return True
 

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import orjson
-
-T = TypeVar("T")
 
 NOT_FOUND: Final = 100
 COMPARE_FAILED: Final = 101
@@ -43,7 +41,7 @@ class KeysError(V2Error):
         super().__init__(f"{self.code}: {json_field(data, 'message', '')} ({self.cause}) [{self.index}]")
 
 
-def json_field(data: Any, name: str, default: T) -> T:
+def json_field[T](data: Any, name: str, default: T) -> T:
     """A member of a JSON object, which must have the type of its default. Raises InvalidResponse."""
     if not isinstance(data, dict):
         raise InvalidResponse

@@ -130,7 +130,7 @@ class ProcessHost:
         while True:
             try:
                 return self._check_and_open(lessor, header_fields)
-            except (Stopped, OldPeer):
+            except Stopped, OldPeer:
                 raise
             except Exception as error:
                 if not is_no_space(error):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cached_property, partial
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import Message
 
@@ -68,7 +68,6 @@ PUT: Final = int(Op.PUT)
 TXN: Final = int(Op.TXN)
 _KNOWN_OPS: Final = frozenset(Op)
 
-R = TypeVar("R", bound=Reply)
 
 CheckedHandler = Callable[[bytes, int, bytes, Handler], Reply]
 """Takes the caller (`pack_user`), the op, the body, and the handler to run if the request is allowed."""
@@ -288,7 +287,7 @@ class KeyspaceMachine(Account):
     def retire(self) -> bytes:
         return self._execute_replication(self.replica.retire, b"")
 
-    def _execute_replication(self, handler: Callable[[bytes], R], body: bytes) -> R:
+    def _execute_replication[R: Reply](self, handler: Callable[[bytes], R], body: bytes) -> R:
         reply = handler(body)
         if self.replica.entry.version:
             self._context.require_format(CATALOG_FORMAT)

@@ -8,6 +8,8 @@ The remaining TTL of a long lease may be replicated periodically as a *checkpoin
 resumes. A renewal clears the checkpoint first; otherwise the next leader could expire the lease early.
 """
 
+from __future__ import annotations
+
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from heapq import heapify, heappop, heappush
@@ -89,7 +91,7 @@ class Lessor:
     leadership from `clock`, so that it needs no call until `due_s`.
     """
 
-    def __init__(self, *, checkpoints: bool = False, clock: "Lessor | None" = None) -> None:
+    def __init__(self, *, checkpoints: bool = False, clock: Lessor | None = None) -> None:
         self._clock = clock
         self._leases: dict[int, _Lease] = {}
         self._checkpointed_ttls: dict[int, int] = {}  # the checkpoints, by lease
@@ -352,7 +354,7 @@ class Lessor:
         if self._unscheduled:
             self._schedule_new_leases()
 
-    def _follow_clock(self, clock: "Lessor") -> None:
+    def _follow_clock(self, clock: Lessor) -> None:
         if self.promotions != clock.promotions or self._is_primary != clock._is_primary:
             self.demote()
             self.promotions, self._is_primary, self._extend_s = clock.promotions, clock._is_primary, clock._extend_s

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
 from struct import Struct
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Protocol
 
 from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.mvcc.database import Database
@@ -103,10 +103,7 @@ class Keyspace(Protocol):
     def store(self) -> Store: ...
 
 
-K = TypeVar("K", bound=Keyspace)
-
-
-class Parking(Generic[K]):
+class Parking[K: Keyspace]:
     """The queues of all keyspaces, and their rows."""
 
     def __init__(self, database: Database) -> None:

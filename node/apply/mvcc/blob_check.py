@@ -35,7 +35,7 @@ class BlobCheck:
                     return False
         return True
 
-    def _check(self, files: Iterable[Path]) -> Generator[int, None, None]:
+    def _check(self, files: Iterable[Path]) -> Generator[int]:
         for path in files:
             try:
                 is_intact = yield from _is_intact(path)

@@ -9,6 +9,8 @@ which reports damage. The index does not know of deletions, so it may return a v
 reads values in the same way, from the locations that `locate` returns (`references.py`).
 """
 
+from __future__ import annotations
+
 import os
 from array import array
 from bisect import bisect_left, bisect_right
@@ -48,7 +50,7 @@ class _Run(NamedTuple):
 
     keyspace: bytes
     """The prefix of its rows. A checksum cannot tell keyspaces apart: two prefixes may have the same one."""
-    numbers: "array[int]"
+    numbers: array[int]
     locations: bytearray
 
 
@@ -87,7 +89,7 @@ class BlobIndex:
         # The searches run in C. No run has the number 0, which stands for a sub-revision that is not indexed.
         numbers = [0 if sub >> _SUB_BITS else main << _SUB_BITS | sub for main, sub in map(_unpack_row, rows)]
         found_runs = [runs[position - 1] for position in map(bisect_right, repeat(first_numbers), numbers)]
-        positions = map(bisect_right, map(_numbers_of, found_runs), numbers)
+        positions = map(bisect_right, map(_numbers_of, found_runs), numbers, strict=True)
         size_bytes = LOCATION.size
         return [
             run[2][(end - 1) * size_bytes : end * size_bytes] if run[1][end - 1] == number else None

@@ -4,6 +4,8 @@ The index is exact, so existence, order, ranks, counts and the first key of a ra
 saves a 3.8 us database read for hot keys.
 """
 
+from __future__ import annotations
+
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import islice
@@ -62,7 +64,7 @@ class CachePool:
         self._young: set[CurrentKeys] = set()
         self._old: set[CurrentKeys] = set()
 
-    def reserve(self, cache: "CurrentKeys", size_bytes: int) -> bool:
+    def reserve(self, cache: CurrentKeys, size_bytes: int) -> bool:
         """Returns False if the pool was exhausted, and has rotated the caches instead."""
         self._young.add(cache)
         self._reserved_bytes += size_bytes
@@ -73,7 +75,7 @@ class CachePool:
         self._old, self._young, self._reserved_bytes = self._young, set(), 0
         return False
 
-    def remove(self, cache: "CurrentKeys") -> None:
+    def remove(self, cache: CurrentKeys) -> None:
         self._young.discard(cache)
         self._old.discard(cache)
 

@@ -9,6 +9,8 @@ apart. rocksdict's `items`, `keys` and `values` hide that method, so every scan 
 raise `ReadFailed`, and a scan that has raised must not be resumed.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -92,7 +94,7 @@ class HistoryView:
 
     __slots__ = ("_before_deletes", "_database", "_pending")
 
-    def __init__(self, database: "Database") -> None:
+    def __init__(self, database: Database) -> None:
         self._database = database
         self._pending = database.pending
         self._before_deletes = database.before_deletes
@@ -165,7 +167,7 @@ class Database:
         self.before_deletes: list[Seeker] = []
         try:
             self.position = self._load_position()
-        except (NewerFormat, ReadFailed):
+        except NewerFormat, ReadFailed:
             self._db.close()
             raise
 

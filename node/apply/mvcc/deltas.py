@@ -92,7 +92,7 @@ class Delta:
 class DeltaCache:
     """A cache of the deltas of recent reads. It shares its limits and expiry with `shared`."""
 
-    def __init__(self, database: Database, shared: "DeltaCache | None" = None) -> None:
+    def __init__(self, database: Database, shared: DeltaCache | None = None) -> None:
         self._database = database
         self._retained: dict[tuple[Database, int, bytes | None], Delta] = shared._retained if shared else {}
 

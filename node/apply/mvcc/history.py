@@ -213,18 +213,18 @@ def _bounds_of(
     return keys
 
 
-def load_values(events: list[Event], view: HistoryView) -> Generator[None, None, None]:
+def load_values(events: list[Event], view: HistoryView) -> Generator[None]:
     """Replaces the pointers among the changes with their KeyValues. Yields every `STEP_ROWS` of them."""
     yield from _load(events, view, 2)
     yield from load_previous(events, view)
 
 
-def load_previous(events: list[Event], view: HistoryView) -> Generator[None, None, None]:
+def load_previous(events: list[Event], view: HistoryView) -> Generator[None]:
     """As `load_values`, for the previous values only."""
     return _load(events, view, 3)
 
 
-def _load(events: list[Event], view: HistoryView, field: Literal[2, 3]) -> Generator[None, None, None]:
+def _load(events: list[Event], view: HistoryView, field: Literal[2, 3]) -> Generator[None]:
     pointers = [
         (changes, position, stored)
         for _, changes in events

@@ -207,7 +207,7 @@ def load_rows(database: Database, rows: list[bytes]) -> list[bytes]:
     """The KeyValues of history rows that exist. Keys that were written in order, as by an import, have adjacent rows,
     and stepping to the next one is cheaper than a lookup."""
     view, numbers = HistoryView(database), list(map(int.from_bytes, rows))
-    steps = list(map(sub, numbers[1:], numbers))
+    steps = list(map(sub, numbers[1:], numbers, strict=False))
     if sum(map(steps.count, _ADJACENT)) < max(_CHUNK_ROWS, 0.9 * len(rows)):
         return view.get_many(rows)
     values, seeker = [], database.seeker()

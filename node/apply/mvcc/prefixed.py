@@ -37,7 +37,7 @@ class PrefixedDatabase(Database):
 
     def get_many(self, rows: list[bytes]) -> list[bytes | None]:
         values = self._root.get_many(list(map(self._prefix.__add__, rows)))
-        return list(map(self.pending.get, rows, values)) if self.pending else values
+        return list(map(self.pending.get, rows, values, strict=True)) if self.pending else values
 
     def blob_source(self) -> tuple[BlobIndex, bytes]:
         return self._root.blob_index, self._prefix

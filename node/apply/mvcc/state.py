@@ -211,7 +211,7 @@ class MvccState:
             self.large_puts.discard(main)
         marks = encode_revision_marks(main, range(sub, sub + len(keys)))
         tombstones = encode_tombstones(keys)
-        version_rows = list(map(add, versions_prefixes(keys), marks))
+        version_rows = list(map(add, versions_prefixes(keys), marks, strict=True))
         pending = self.database.pending
         pending.update(zip([HISTORY + mark + TOMBSTONE for mark in marks], tombstones, strict=True))
         pending.update(dict.fromkeys([CURRENT + key for key in keys]))

@@ -5,14 +5,12 @@ Where a step ends must never influence a result: members step differently.
 
 from collections.abc import Callable, Generator, Iterator
 from heapq import merge
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.spans import join
 
-T = TypeVar("T")
-
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 Reply = bytes | Steps[list[bytes]]
 """A response, or the remaining steps of its request, which return it in pieces."""
@@ -43,7 +41,7 @@ class Work:
         return True
 
 
-def advance(steps: Steps[T]) -> T | None:
+def advance[T](steps: Steps[T]) -> T | None:
     """Runs one step. Returns the result after the last."""
     try:
         next(steps)
@@ -53,7 +51,7 @@ def advance(steps: Steps[T]) -> T | None:
     return None
 
 
-def run_to_end(steps: Steps[T]) -> T:
+def run_to_end[T](steps: Steps[T]) -> T:
     while (result := advance(steps)) is None:
         pass
     return result
@@ -73,7 +71,7 @@ def chain(first: Steps[None], begin_next: Callable[[], Reply]) -> Steps[list[byt
     return (yield from reply)
 
 
-def sort_in_steps(items: list[T], key: Callable[[T], Any] | None = None) -> Steps[Iterator[T]]:
+def sort_in_steps[T](items: list[T], key: Callable[[T], Any] | None = None) -> Steps[Iterator[T]]:
     size = STEP_ROWS * _SORTED_PER_ROW
     runs: list[list[Any]] = []
     for first in range(0, len(items), size):

@@ -4,6 +4,8 @@ Writes execute in memory and are immediately visible to reads; `commit` writes t
 atomically. A failed commit loses nothing: it can be retried, and reads continue meanwhile.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -143,7 +145,7 @@ class Store:
         self.wants_prev: Callable[[], bool] = lambda: True
 
     @classmethod
-    def open(cls, path: str, leases: Leases, header_fields: HeaderFields) -> "Store":
+    def open(cls, path: str, leases: Leases, header_fields: HeaderFields) -> Store:
         return cls(Database(path), leases, header_fields)
 
     @property

@@ -7,6 +7,8 @@ Only the member that responds executes the ranges. If it did so within the write
 *postpones* all but the shortest: it completes the write, and then reads them from history, as other long reads.
 """
 
+from __future__ import annotations
+
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import islice, repeat
@@ -52,14 +54,14 @@ class TxnPath(NamedTuple):
     """The branch a transaction takes, nested ones resolved too."""
 
     succeeded: bool
-    steps: "list[PutRequest | RangeRequest | DeleteRangeRequest | TxnPath]"
+    steps: list[PutRequest | RangeRequest | DeleteRangeRequest | TxnPath]
 
 
 @dataclass(slots=True)
 class _Postponed:
     """A ResponseOp that is not encoded yet: that of a range, or of a nested transaction with such a range."""
 
-    body: "RangeRequest | list[_Part]"
+    body: RangeRequest | list[_Part]
     changes: int
     """The number of changes that the transaction had made before the operation."""
 
@@ -184,7 +186,7 @@ class WriteTxn(Work):
                 cache.add(self.sub, keys, stored)
         elif self.has_events:
             self._deletions.append((self.sub, keys, stored))
-            before = map(self._before.setdefault, keys, stored) if self.has_puts else stored
+            before = map(self._before.setdefault, keys, stored, strict=True) if self.has_puts else stored
             self.changes += zip(repeat(True), keys, encode_deleted_key_values(tombstones, self.main), before)
         self.sub += len(keys)
         self.mvcc.revision = self.main

@@ -373,7 +373,7 @@ class ReadDispatcher(SlicedReads):
                 if size_bytes >= MIN_BYTES:
                     self.lists.add(keyspace, body, [reply], store.revision, self._now())
                     break
-        except (ApiError, ReadFailed):
+        except ApiError, ReadFailed:
             pass  # the general path repeats this read, and reports its error
         batch.reads += count
         keyspace.reads += count

@@ -121,7 +121,7 @@ class SlicedReads:
         self.lists = SharedLists(outbox)
         self.backlog = DeferredWork(machine, now)
         self.sender = PieceSender(outbox, self.backlog, now)
-        self._cancellable: dict[tuple[Requester, int], Generator[bool, None, None]] = {}
+        self._cancellable: dict[tuple[Requester, int], Generator[bool]] = {}
         self._streams: dict[tuple[Requester, int], _StreamState] = {}
         self._chunk_bytes = self._sorted_bytes = 0
         """The sums of these sizes over all streams."""
@@ -187,7 +187,7 @@ class SlicedReads:
     def _wait(self, keyspace: KeyspaceMachine, front: Requester, sequence: int, serve: Callable[[], object]) -> None:
         """Calls `serve` in the keyspace's turn, after its parked requests."""
 
-        def task() -> Generator[bool, None, None]:
+        def task() -> Generator[bool]:
             while not self._outbox.has_credit(front):
                 yield False
             self._cancellable.pop((front, sequence), None)
@@ -198,7 +198,7 @@ class SlicedReads:
         else:
             self._outbox.fail(front, sequence, *REQUEST_TOO_MANY_REQUESTS)
 
-    def _accept(self, front: Requester, sequence: int, task: Generator[bool, None, None]) -> Task:
+    def _accept(self, front: Requester, sequence: int, task: Generator[bool]) -> Task:
         """Notifies the front that the response takes longer. It then cancels the read if the client leaves."""
         if isinstance(front, int) and front >= Process.FRONT:
             self._cancellable[front, sequence] = task
@@ -253,7 +253,7 @@ class SlicedReads:
 
     def _read_task(
         self, request: ReadRequest, begin: Callable[[], bytes | SlicedRead], histogram: Histogram | None, revision: int
-    ) -> Generator[bool, None, None]:
+    ) -> Generator[bool]:
         """`revision` was the store's when the read was queued, so a shared list that is as recent is linearizable."""
         front, sequence, op, body, arrived_at, _, _, keyspace, _ = request
         shared_as = body if op == Op.RANGE else EventsKey(body) if op == Op.REVISION_EVENTS else None

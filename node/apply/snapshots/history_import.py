@@ -81,7 +81,7 @@ class HistoryImport:
         self._add_current_values(rows, kvs, keys, parsed)
 
     def _add_versions(self, rows: list[bytes], kvs: list[bytes], keys: list[bytes]) -> None:
-        version_rows = list(map(add, versions_prefixes(keys), [row[:MARK_BYTES] for row in rows]))
+        version_rows = list(map(add, versions_prefixes(keys), [row[:MARK_BYTES] for row in rows], strict=True))
         self._keys += keys
         self._version_rows += version_rows
         self._version_values += [row[MARK_BYTES:] or len(kv).to_bytes(4) for row, kv in zip(rows, kvs, strict=True)]

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import jwt
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -38,8 +38,8 @@ RECHECK_S: Final = 3600.0
 
 _UNVERIFIED_CLAIMS: Final[Any] = {f"verify_{claim}": False for claim in ("iat", "aud", "iss", "sub", "jti")}
 
-PrivateKey: TypeAlias = RSAPrivateKey | EllipticCurvePrivateKey | Ed25519PrivateKey
-PublicKey: TypeAlias = RSAPublicKey | EllipticCurvePublicKey | Ed25519PublicKey
+type PrivateKey = RSAPrivateKey | EllipticCurvePrivateKey | Ed25519PrivateKey
+type PublicKey = RSAPublicKey | EllipticCurvePublicKey | Ed25519PublicKey
 
 _KEY_TYPES: Final[dict[str, tuple[type[Any], type[Any]]]] = {
     "RS": (RSAPrivateKey, RSAPublicKey),
@@ -53,8 +53,8 @@ _CURVE_BITS: Final = {"ES256": 256, "ES384": 384, "ES512": 521}
 
 @dataclass(repr=False)
 class JwtKeys:
-    signing_key: PrivateKey | bytes | None  # None on a verify-only member
-    verification_key: PublicKey | bytes
+    signing_key: jwt.Key | None  # None on a verify-only member
+    verification_key: jwt.Key
 
 
 warnings.simplefilter("ignore", jwt.InsecureKeyLengthWarning)  # `check_keys` logs it once
@@ -65,9 +65,9 @@ def check_keys(settings: AuthTokens, log: Logger) -> None:
     signing_key = load_keys(settings).signing_key
     if signing_key is not None:
         with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
+            warnings.simplefilter("always", jwt.InsecureKeyLengthWarning)
             try:
-                jwt.encode({}, signing_key, settings.sign_method)
+                jwt.encode({}, signing_key)
             except (jwt.PyJWTError, ValueError, TypeError) as error:
                 raise StartFailed(f"auth: cannot use the keys of --auth-token: {error}") from None
         for warning in caught:
@@ -75,13 +75,23 @@ def check_keys(settings: AuthTokens, log: Logger) -> None:
 
 
 def load_keys(settings: AuthTokens) -> JwtKeys:
-    """Reads the files that --auth-token names. Raises StartFailed."""
+    """Reads the files that --auth-token names, and binds their keys to its method. Raises StartFailed."""
+    signing_key, verification_key = _read_keys(settings)
+    load = partial(jwt.Key.load, algorithm=settings.sign_method)
+    try:
+        return JwtKeys(None if signing_key is None else load(signing_key), load(verification_key))
+    except jwt.InvalidKeyError as error:
+        raise StartFailed(f"auth: cannot use the keys of --auth-token: {error}") from None
+
+
+def _read_keys(settings: AuthTokens) -> tuple[PrivateKey | bytes | None, PublicKey | bytes]:
+    """The signing key, if there is one, and the verification key. Raises StartFailed."""
     method = settings.sign_method
     if method.startswith("HS"):
         secret = _read_key_file(settings.private_key_file)
         if not secret:
             raise StartFailed("auth: missing key data")
-        return JwtKeys(secret, secret)
+        return secret, secret
     signing_key: Any = None
     verification_key: Any = None
     private_kind, public_kind = _KEY_TYPES[method[:2]]
@@ -106,7 +116,7 @@ def load_keys(settings: AuthTokens) -> JwtKeys:
     bits = _CURVE_BITS.get(method)
     if bits is not None and verification_key.curve.key_size != bits:
         raise StartFailed(f"auth: the keys of --auth-token are not valid for {method}")
-    return JwtKeys(signing_key, verification_key)
+    return signing_key, verification_key
 
 
 def _read_key_file(path: str) -> bytes:
@@ -145,9 +155,7 @@ class JwtTokens:
     def resolve(self, token: str, on_done: UserCallback, _is_release: bool = False) -> None:
         """See Tokens. The reason why a token is invalid is not disclosed."""
         try:
-            claims = jwt.decode(
-                token, self.keys.verification_key, algorithms=[self.settings.sign_method], options=_UNVERIFIED_CLAIMS
-            )
+            claims = jwt.decode(token, self.keys.verification_key, options=_UNVERIFIED_CLAIMS)
             name, revision = claims[self._user_claim], claims["revision"]
             if self._claims and claims["keyspace"] != self._claims["keyspace"]:
                 raise ValueError("the token is for another keyspace")
@@ -177,6 +185,6 @@ class JwtTokens:
             return
         claims = {self._user_claim: name, "revision": revision, "exp": int(self.unix_s() + self.settings.ttl_s)}
         self.run_in_thread(
-            lambda: jwt.encode({**claims, **self._claims}, signing_key, self.settings.sign_method),
+            lambda: jwt.encode({**claims, **self._claims}, signing_key),
             lambda token: respond_with_token(token, self.calls, on_done),
         )

@@ -98,7 +98,7 @@ class ConsoleService:
     def _on_report(self, call: ServerCall, caller: Caller, message: bytes) -> None:
         try:
             since = float(orjson.loads(message or b"0"))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             call.fail(Code.INVALID_ARGUMENT, "a report request requires the time of the last sample")
             return
 

@@ -5,18 +5,19 @@ Changing more than one voter requires a joint configuration, in which both the i
 vote until the joint configuration is left (`learners_next`).
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from kvorum.node.raft.core.change import ChangeType, ConfChange
 from kvorum.node.raft.core.messages import NO_MEMBER, ConfState
 from kvorum.node.raft.core.progress import Progress
 
-MakeProgress: TypeAlias = Callable[[bool], Progress]
+type MakeProgress = Callable[[bool], Progress]
 """The progress of a new member, given whether it is a learner."""
 
-SingleChange: TypeAlias = tuple[ChangeType, int]
+type SingleChange = tuple[ChangeType, int]
 
 
 class ChangeRejected(Exception):
@@ -41,7 +42,7 @@ class Configuration:
     def is_joint(self) -> bool:
         return bool(self.outgoing)
 
-    def copy(self) -> "Configuration":
+    def copy(self) -> Configuration:
         return Configuration(
             set(self.incoming), set(self.outgoing), set(self.learners), set(self.learners_next), self.auto_leave
         )
@@ -75,7 +76,7 @@ class TrackedMembers:
     configuration: Configuration
     progress: dict[int, Progress]
 
-    def copy(self) -> "TrackedMembers":
+    def copy(self) -> TrackedMembers:
         return TrackedMembers(self.configuration.copy(), {member: pr.copy() for member, pr in self.progress.items()})
 
     def check(self) -> None:

@@ -1,11 +1,13 @@
 """The Raft core's value types: entries, messages, snapshots and states."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
-Entry: TypeAlias = tuple[int, int, int, bytes]
+type Entry = tuple[int, int, int, bytes]
 """(term, index, type, data). A plain tuple: building a NamedTuple costs 0.3 us more, one per entry."""
 
 TERM: Final = 0
@@ -160,7 +162,7 @@ class Message:
     reject_hint: int = 0
     context: bytes = b""
     snapshot: Snapshot | None = None
-    responses: "Sequence[Message]" = ()
+    responses: Sequence[Message] = ()
 
 
 def payload_bytes(entries: Sequence[Entry]) -> int:

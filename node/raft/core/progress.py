@@ -81,7 +81,7 @@ class Progress:
         self.inflights = inflights
         self.is_learner = is_learner
 
-    def copy(self) -> "Progress":
+    def copy(self) -> Progress:
         """A copy that shares the in-flight window, for a configuration change that may be rejected."""
         copy = Progress(
             self.match, self.next, self.inflights, is_learner=self.is_learner, recent_active=self.recent_active

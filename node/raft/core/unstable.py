@@ -1,11 +1,10 @@
 """The unstable tail of the Raft log: entries that are not yet durable, and a snapshot that is not yet installed."""
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from kvorum.node.raft.core.messages import INDEX, TERM, Entry, LogLevel, Snapshot
 
-Log: TypeAlias = Callable[[LogLevel, str], None]
+type Log = Callable[[LogLevel, str], None]
 
 
 class Unstable:

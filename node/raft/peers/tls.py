@@ -43,7 +43,7 @@ async def address_mismatch(certificate: Certificate, address: str, resolve: Reso
 async def addresses_of(host: str) -> Sequence[str]:
     try:
         infos = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # UnicodeError: an invalid host name
+    except OSError, UnicodeError:  # UnicodeError: an invalid host name
         return ()
     return [str(info[4][0]) for info in infos]
 

@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import uvloop
 
@@ -68,8 +68,6 @@ SNAPSHOT_CLIENT_LIMITS: Final = ClientLimits(
     keepalive_interval_s=10.0,
     keepalive_timeout_s=10.0,
 )
-
-T = TypeVar("T")
 
 
 class SendFailed(Exception):
@@ -190,7 +188,7 @@ class SnapshotUpload:
             offset = 0
 
 
-async def _with_stall_timeout(step: Awaitable[T]) -> T:
+async def _with_stall_timeout[T](step: Awaitable[T]) -> T:
     async with asyncio.timeout(STALL_TIMEOUT_S):
         return await step
 

@@ -3,10 +3,6 @@
 from collections.abc import Callable
 from threading import get_ident
 from time import monotonic
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class DiskActivity:
@@ -15,7 +11,7 @@ class DiskActivity:
     def __init__(self) -> None:
         self._calls: dict[int, tuple[float, str]] = {}
 
-    def call(self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
+    def call[**P, T](self, function: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> T:
         """Calls a function that may block on the disk."""
         thread = get_ident()
         self._calls[thread] = (monotonic(), function.__name__)

@@ -59,3 +59,10 @@ def test_every_type_that_a_public_method_returns_is_exported():
                 returned.update(re.findall(r"(?<![.\w])[A-Z]\w+", str(function.__annotations__.get("return"))))
     assert {"Written", "AsyncLock"} <= returned
     assert returned - {*kvorum.__all__, *dir(typing), *dir(builtins)} == set()
+
+
+def test_signatures_of_public_classes_can_be_inspected():
+    """`inspect` and `mock.create_autospec` evaluate annotations, which fails for names that only a checker imports."""
+    for kind in filter(inspect.isclass, (getattr(kvorum, name) for name in kvorum.__all__)):
+        for name, function in inspect.getmembers_static(kind, inspect.isfunction):
+            assert inspect.signature(function) is not None, (kind, name)

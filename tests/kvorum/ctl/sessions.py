@@ -76,7 +76,7 @@ class Shell:
         assert result.returncode == 0, (command, result.stdout)
         return result.stdout
 
-    def start(self, command: str) -> "Background":
+    def start(self, command: str) -> Background:
         """Starts a command in the background."""
         return Background(self._popen_args(command))
 
@@ -94,7 +94,7 @@ class Shell:
             for background in running:
                 background.interrupt()
 
-    def _replay_step(self, step: Step, running: Sequence["Background"]) -> None:
+    def _replay_step(self, step: Step, running: Sequence[Background]) -> None:
         expected, actual = masked(step.output), masked(self.run(step.command))
         remaining = expected.removeprefix(actual)
         if not remaining:

@@ -135,7 +135,7 @@ def decode_fields(message):
             part, offset = message[offset : offset + value], offset + value
             try:
                 value = decode_fields(part) if offset <= len(message) else 1 / 0
-            except (ArithmeticError, IndexError):
+            except ArithmeticError, IndexError:
                 value = part
         elif tag & 7:
             raise ArithmeticError("no message of ours has such a field")

@@ -309,9 +309,9 @@ def test_member_without_quorum_fails_consensus_requests_but_serves_local_ones(fa
         calls = {name: pool.submit(api.outcome, request) for name, (request, _) in expected.items()}
         alive = stack.enter_context(api.keep_alive())
         alive.send(LeaseKeepAliveRequest(ID=1))
-        for name, (_, status) in expected.items():
+        for name, (_, error) in expected.items():
             outcome = calls[name].result()
-            assert (outcome if isinstance(outcome, Status) else None) == status, name
+            assert (outcome if isinstance(outcome, Status) else None) == error, name
         assert alive.wait_closed() == errors.NO_LEADER
         assert time.monotonic() - started_s > 5 + 2 * ELECTION_S - 0.1, "P10"
         assert api.status(serializable, metadata=HAS_LEADER) == errors.NO_LEADER

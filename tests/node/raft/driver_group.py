@@ -64,7 +64,7 @@ class ManualDisk:
     def run(self, work: Callable[[], None]) -> None:
         try:
             work()
-        except (OSError, LogFull):
+        except OSError, LogFull:
             return  # as the real one, which logs it
 
     def finish(self) -> bool:
@@ -80,7 +80,7 @@ class ManualDisk:
 class FakeTransport:
     """`Transport` of one member: messages go to the network's queue."""
 
-    def __init__(self, network: "Network", member: int) -> None:
+    def __init__(self, network: Network, member: int) -> None:
         self._network = network
         self._member = member
         self.members: dict[int, tuple[str, ...]] = {}
@@ -213,7 +213,7 @@ class RaftUnderTest:
         """Delivers a control message from apply."""
         self.driver.on_control([unpack_frame(pack_frame(Process.APPLY, kind, 0, payload))])
 
-    def start(self, index: int = 0, term: int = 0, membership: Membership | None = None) -> "RaftUnderTest":
+    def start(self, index: int = 0, term: int = 0, membership: Membership | None = None) -> RaftUnderTest:
         state = membership.state() if membership is not None else MembershipState()
         self.send_control(Kind.APPLIED, APPLIED.pack(index, term) + state.SerializeToString())
         return self

@@ -88,7 +88,7 @@ class _Inode:
                 begin, end = sector * SECTOR_BYTES, min((sector + 1) * SECTOR_BYTES, len(self.content))
                 self.content[begin:end] = self.durable[begin:end].ljust(end - begin, b"\0")
 
-    def crashed(self, random_source: random.Random) -> "_Inode":
+    def crashed(self, random_source: random.Random) -> _Inode:
         if self.durable == self.content:
             return _Inode(bytearray(self.content), self.durable[:])
         size = random_source.choice((len(self.content), max(len(self.durable), len(self.content))))
@@ -135,7 +135,7 @@ class SimulatedDisk:
         self._synced_entries = dict(self.entries)
         self._unsynced.clear()
 
-    def crash(self, random_source: random.Random) -> "SimulatedDisk":
+    def crash(self, random_source: random.Random) -> SimulatedDisk:
         """What is left after power loss: of the changes since each one's last sync, any or none, in names and files."""
         names = dict(self._synced_entries)
         odds = random_source.choice((0.1, 0.5, 0.9))
@@ -147,7 +147,7 @@ class SimulatedDisk:
         after.synced()
         return after
 
-    def killed(self) -> "SimulatedDisk":
+    def killed(self) -> SimulatedDisk:
         """The disk after only the process died: everything it wrote, but no more durable than before."""
         after = SimulatedDisk(self.free_bytes)
         after.entries = dict(self.entries)

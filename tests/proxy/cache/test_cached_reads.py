@@ -27,7 +27,7 @@ from tests.waiting import DEADLINE_S
 
 
 @pytest.fixture
-def cache_counters(proxy: Server) -> "CacheCounters":
+def cache_counters(proxy: Server) -> CacheCounters:
     return CacheCounters(proxy)
 
 

@@ -63,7 +63,7 @@ class Tenant:
 class Account:
     __slots__ = ("is_shared", "ledger", "size_bytes", "tenant")
 
-    def __init__(self, ledger: "Ledger", tenant: Tenant, *, is_shared: bool = False) -> None:
+    def __init__(self, ledger: Ledger, tenant: Tenant, *, is_shared: bool = False) -> None:
         self.ledger = ledger
         self.tenant = tenant
         self.size_bytes = 0
@@ -118,7 +118,7 @@ class Account:
         locks need too."""
         return self.fits(_FIRST_WATCHES if self.size_bytes <= _LIGHT_BYTES else WAIT, expected_bytes)
 
-    def for_watches(self) -> "Account":
+    def for_watches(self) -> Account:
         """Returns the account for the watches of one stream. A proxy has a stream for each tenant and user. Each gets
         its own account, so that only the one that leaks waits."""
         return Account(self.ledger, self.tenant) if self.is_shared else self

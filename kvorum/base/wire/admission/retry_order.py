@@ -6,7 +6,7 @@ have caused no harm, so that happens only in proportion to the reads that were a
 """
 
 from collections import deque
-from typing import Final, TypeVar
+from typing import Final
 
 OVERTAKES_PER_ABANDONED: Final = 4
 """More than one, because a queue does not notice the reads that it has started too late."""
@@ -14,10 +14,8 @@ OVERTAKES_PER_ABANDONED: Final = 4
 OLDEST_EVERY: Final = 8
 """At least one of this many reads is the oldest, so that a client with a long timeout does not starve."""
 
-T = TypeVar("T")
 
-
-class RetryQueue(deque[T]):
+class RetryQueue[T](deque[T]):
     """A queue that is first in, first out, until its owner reports abandoned reads."""
 
     _overtakes = 0

@@ -1,5 +1,7 @@
 """The state of a gRPC client's unary and streaming calls."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -47,7 +49,7 @@ class Observer(Protocol):
 
     def on_login(self, seconds: float, error: Exception | None) -> None: ...
 
-    def new_stream(self, path: str, fields: Fields, deadline_at: float | None, handler: CallHandler) -> "ClientStream":
+    def new_stream(self, path: str, fields: Fields, deadline_at: float | None, handler: CallHandler) -> ClientStream:
         """Creates a stream, which may be of a subclass that observes its messages."""
 
 
@@ -73,12 +75,12 @@ class PieceReceiver:
 
     __slots__ = ()
 
-    def receive_pieces(self, call: "ClientCall", size_bytes: int) -> PieceConsumer | None:
+    def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
         """Called when such a message begins. Returns None to get it whole, and may then be called again for it."""
         raise NotImplementedError
 
 
-def piece_consumer(receiver: object, call: "ClientCall", size_bytes: int) -> PieceConsumer | None:
+def piece_consumer(receiver: object, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
     return receiver.receive_pieces(call, size_bytes) if isinstance(receiver, PieceReceiver) else None
 
 
@@ -111,7 +113,7 @@ class ClientCall(Stream):
     def is_urgent(self) -> bool:
         return self.path.endswith(KEEP_ALIVE)
 
-    def send_initial_messages(self, connection: "ClientConnection") -> None:
+    def send_initial_messages(self, connection: ClientConnection) -> None:
         """Sends pending messages, after the headers."""
         raise NotImplementedError
 
@@ -166,7 +168,7 @@ class UnaryClientCall(ClientCall):
         self.reply: bytes | None = None
         self.done: UnaryDone | None = done
 
-    def send_initial_messages(self, connection: "ClientConnection") -> None:
+    def send_initial_messages(self, connection: ClientConnection) -> None:
         self.tail = None
         assert self.message is not None
         connection.send_stream_data(self, codec.frame(self.message))
@@ -271,7 +273,7 @@ class ClientStream(ClientCall):
     def offer_pieces(self, size_bytes: int) -> PieceConsumer | None:
         return piece_consumer(self.handler, self, size_bytes)
 
-    def send_initial_messages(self, connection: "ClientConnection") -> None:
+    def send_initial_messages(self, connection: ClientConnection) -> None:
         unsent, self._unsent = self._unsent, []
         for framed in unsent:
             connection.send_stream_data(self, framed)

@@ -1,5 +1,7 @@
 """The asyncio protocol that joins a gRPC client's socket to its sans-IO `ClientConnection`."""
 
+from __future__ import annotations
+
 import asyncio
 import ssl
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -17,7 +19,7 @@ _WRITE_LOW: Final = 64 * 1024
 class ClientProtocol(asyncio.Protocol):
     connection: ClientConnection
 
-    def __init__(self, channel: "Channel", peer: str = "") -> None:
+    def __init__(self, channel: Channel, peer: str = "") -> None:
         self.peer = peer
         self._channel = channel
         self._loop = asyncio.get_running_loop()

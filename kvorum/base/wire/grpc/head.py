@@ -1,5 +1,7 @@
 """Parses and validates the headers of a gRPC request. Requests with the same header block share one `Head`."""
 
+from __future__ import annotations
+
 import re
 from collections.abc import Callable
 from typing import Final, NamedTuple
@@ -89,7 +91,7 @@ class Head:
     http: HttpRequest | None
     """The plain HTTP request, if `rejection` is for a non-gRPC content type."""
 
-    def with_timeout(self, text: bytes) -> "Head":
+    def with_timeout(self, text: bytes) -> Head:
         head = Head.__new__(Head)
         head.path = self.path
         head.metadata = self.metadata

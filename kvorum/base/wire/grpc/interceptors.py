@@ -6,12 +6,10 @@ They cost each call some microseconds, so they are used only for features such a
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum.base.wire.routes import CancelReason, ReplyStream, StreamHandler, retire_handler
 from kvorum.errors import Code, Status
-
-S = TypeVar("S", bound=ReplyStream)
 
 OnEnd = Callable[[int, str], None]
 """(gRPC code, text); called once."""
@@ -54,7 +52,7 @@ class ObservedStream:
         return (self if on_watch is None else stream), on_watch
 
 
-def split_watch_stream(stream: S) -> tuple[S, OnWatch | None]:
+def split_watch_stream[S: ReplyStream](stream: S) -> tuple[S, OnWatch | None]:
     """An observer that only needs to know of new watches steps aside, because fan-out is faster on a bare stream."""
     return stream.split_for_watches() if isinstance(stream, ObservedStream) else (stream, None)
 

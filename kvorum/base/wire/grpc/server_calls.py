@@ -1,5 +1,7 @@
 """The state of a gRPC server's unary and streaming calls."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from functools import partial
 from struct import Struct
@@ -51,7 +53,7 @@ _MESSAGES_PER_STEP = 128
 class UnaryCall(Stream, ServerCall):
     """A unary call between its headers and its reply."""
 
-    connection: "ServerConnection"
+    connection: ServerConnection
     on_writable: Callable[[], None] | None
     """Set only for a response in pieces."""
     account: Account
@@ -73,7 +75,7 @@ class UnaryCall(Stream, ServerCall):
     )
 
     def __init__(
-        self, connection: "ServerConnection", stream_id: int, head: Head, route: UnaryRoute, account: Account
+        self, connection: ServerConnection, stream_id: int, head: Head, route: UnaryRoute, account: Account
     ) -> None:
         # The base class's fields are set here: a second call of __init__ costs 0.15 us for each request.
         self.id = stream_id
@@ -222,7 +224,7 @@ class UnaryCall(Stream, ServerCall):
         else:
             self.connection.abort_response(self, code, text)
 
-    def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
+    def on_data(self, connection: ServerConnection, data: bytes, start: int, end: int, end_stream: bool) -> None:
         if end_stream and self.reader is None and end - start >= 5:
             flag, size = codec.unpack_prefix(data, start)
             if not flag and size == end - start - 5 and size <= connection.limits.message_bytes:
@@ -231,7 +233,7 @@ class UnaryCall(Stream, ServerCall):
         self._buffer_message(connection, data, start, end, end_stream)
 
     def _buffer_message(
-        self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool
+        self, connection: ServerConnection, data: bytes, start: int, end: int, end_stream: bool
     ) -> None:
         """Buffers a fragmented, compressed or invalid message, and delivers it once it is whole and has its memory."""
         if self.local_closed or self.tail is not None:
@@ -292,7 +294,7 @@ class UnaryCall(Stream, ServerCall):
         connection.gate.memory_grant_bytes -= waiters.memory_grants.get(self, 0)
         waiters.remove(self)
 
-    def _deliver(self, connection: "ServerConnection") -> None:
+    def _deliver(self, connection: ServerConnection) -> None:
         """Passes the buffered message to the handler. It is decompressed only now, so that a waiting message takes no
         more memory than flow control has allowed."""
         reader, self.reader = self.reader, None
@@ -308,7 +310,7 @@ class UnaryCall(Stream, ServerCall):
         assert message is not None
         self._handle(connection, message)
 
-    def _handle(self, connection: "ServerConnection", message: bytes) -> None:
+    def _handle(self, connection: ServerConnection, message: bytes) -> None:
         """Checks the call again, because its request did not come with its headers. A large one has its memory."""
         timeout_s = self.head.timeout_s if self.route.may_release else None  # other calls were shed by their headers
         reason = connection.gate.check_call(
@@ -325,11 +327,11 @@ class UnaryCall(Stream, ServerCall):
         self.route.received += 1
         self.route.handler(self, self.head, message)
 
-    def on_end_without_data(self, connection: "ServerConnection") -> None:
+    def on_end_without_data(self, connection: ServerConnection) -> None:
         """Ends a request whose END_STREAM came with headers or trailers."""
         self._buffer_message(connection, b"", 0, 0, True)
 
-    def on_aborted(self, connection: "ServerConnection", reason: CancelReason, code: int = Code.CANCELLED) -> None:
+    def on_aborted(self, connection: ServerConnection, reason: CancelReason, code: int = Code.CANCELLED) -> None:
         self.route.count_failed(code)
         self.notify_cancelled()
 
@@ -364,7 +366,7 @@ class ServerStream(Stream):
     )
 
     def __init__(
-        self, connection: "ServerConnection", stream_id: int, head: Head, route: Route, account: Account
+        self, connection: ServerConnection, stream_id: int, head: Head, route: Route, account: Account
     ) -> None:
         super().__init__(stream_id, connection.peer_initial_window, connection.windows.stream_window)
         self.account = account
@@ -509,7 +511,7 @@ class ServerStream(Stream):
 
     # For the connection.
 
-    def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
+    def on_data(self, connection: ServerConnection, data: bytes, start: int, end: int, end_stream: bool) -> None:
         handler = self.handler
         if handler is None:
             return
@@ -524,10 +526,10 @@ class ServerStream(Stream):
         if connection.input_budget.buffer(self, memoryview(data)[start:end]):
             self._deliver_buffered(end_stream)
 
-    def on_end_without_data(self, connection: "ServerConnection") -> None:
+    def on_end_without_data(self, connection: ServerConnection) -> None:
         self._deliver_buffered(True)
 
-    def on_aborted(self, connection: "ServerConnection", reason: CancelReason, code: int = Code.CANCELLED) -> None:
+    def on_aborted(self, connection: ServerConnection, reason: CancelReason, code: int = Code.CANCELLED) -> None:
         handler, self.handler, self._on_piece_writable = self.handler, None, None
         if handler is not None:
             self.route.count_failed(code)

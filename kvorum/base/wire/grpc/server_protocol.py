@@ -1,5 +1,7 @@
 """The asyncio shell around the server's side of one gRPC connection."""
 
+from __future__ import annotations
+
 import asyncio
 import random
 import time
@@ -68,7 +70,7 @@ class GrpcProtocol(asyncio.Protocol):
         "quiet_until_s",
     )
 
-    def __init__(self, server: "Server", transport: asyncio.Transport, accepted_at: float) -> None:
+    def __init__(self, server: Server, transport: asyncio.Transport, accepted_at: float) -> None:
         self._server = server
         self._transport = transport
         self._time = time.monotonic

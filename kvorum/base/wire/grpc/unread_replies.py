@@ -3,6 +3,8 @@
 The connection uses that to reject further calls, its protocol to pause reading, and `ReplyBudget` to delay large reads.
 """
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING, Final
 
 from kvorum.base.wire.admission.accounts import WAIT
@@ -37,12 +39,12 @@ class UnreadReplies:
         if call.queued_bytes > self._largest_bytes:
             self.largest = call
 
-    def backlog_bytes(self, connection: "ServerConnection") -> int:
+    def backlog_bytes(self, connection: ServerConnection) -> int:
         """Returns the queued bytes without the largest reply. One reply of any size does not show that a client has
         stopped reading, and must not hold up its other calls."""
         return connection.queued_bytes - self._largest_bytes
 
-    def exceed(self, connection: "ServerConnection", max_bytes: int) -> bool:
+    def exceed(self, connection: ServerConnection, max_bytes: int) -> bool:
         """Whether more than this is queued. A proxy's watch streams do not count: the pool bounds their events, and
         the catch-ups of some clients must not stop the calls of all others."""
         if connection.queued_bytes <= max_bytes:
@@ -57,7 +59,7 @@ class UnreadReplies:
             self._recount_at = now + _RECOUNT_S_PER_STREAM * len(connection.streams)
         return self._relay_bytes > max_bytes
 
-    def block_calls(self, connection: "ServerConnection") -> bool:
+    def block_calls(self, connection: ServerConnection) -> bool:
         """Whether new calls are rejected. The limit is lower while memory is short, so that a client that does not
         read its responses gets no further ones."""
         if connection.is_relay or connection.gate.account.fits(WAIT):

@@ -87,7 +87,7 @@ class Http1Connection(asyncio.Protocol):
         *,
         accepted_at: float,
         peer: Peer,
-        on_lost: Callable[["Http1Connection"], None],
+        on_lost: Callable[[Http1Connection], None],
     ) -> None:
         self._transport = transport
         self._handler = handler
@@ -363,7 +363,12 @@ class Http1Connection(asyncio.Protocol):
 
     def _waits_for_body(self) -> bool:
         exchange = self._exchange
-        return exchange is not None and exchange.reads_body and Pause.BODY not in self._pauses and self._is_body_incomplete()
+        return (
+            exchange is not None
+            and exchange.reads_body
+            and Pause.BODY not in self._pauses
+            and self._is_body_incomplete()
+        )
 
     def _pump(self) -> None:
         """Processes input for as long as the exchange accepts it. A handler's call from within does nothing."""

@@ -1,5 +1,7 @@
 """One HTTP/1.1 request and its response, as a handler sees them."""
 
+from __future__ import annotations
+
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -36,7 +38,7 @@ class Http1Exchange:
 
     def __init__(
         self,
-        connection: "Http1Connection",
+        connection: Http1Connection,
         method: bytes,
         target: bytes,
         headers: Headers,

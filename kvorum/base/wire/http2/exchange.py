@@ -3,6 +3,8 @@
 The exchange has the interface of `Http1Exchange`, so that one handler serves both.
 """
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
@@ -27,7 +29,7 @@ _CONNECTION_FIELDS: Final = frozenset((b"connection", b"keep-alive", b"transfer-
 
 
 class Http2Handler(Protocol):
-    def handle(self, exchange: "Http2Exchange") -> None:
+    def handle(self, exchange: Http2Exchange) -> None:
         """Called once per request, when its headers arrive. The handler may respond now or later."""
 
 
@@ -65,7 +67,7 @@ class Http2Exchange(Stream):
 
     whole_body = None
 
-    def __init__(self, connection: "ServerConnection", stream_id: int, request: HttpRequest) -> None:
+    def __init__(self, connection: ServerConnection, stream_id: int, request: HttpRequest) -> None:
         super().__init__(stream_id, connection.peer_initial_window, connection.windows.stream_window)
         self._connection = connection
         # The connection's own peer must live as long as this copy, or `Server.check_clients` loses track of it.
@@ -156,13 +158,13 @@ class Http2Exchange(Stream):
         if not self.ended:
             self._abort()
 
-    def switch(self, _headers: Headers, _protocol: "asyncio.Protocol") -> bool:
+    def switch(self, _headers: Headers, _protocol: asyncio.Protocol) -> bool:
         """Always False: HTTP/2 has no upgrade, and WebSocket over HTTP/2 (RFC 8441) is not supported."""
         return False
 
     # For the connection.
 
-    def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
+    def on_data(self, connection: ServerConnection, data: bytes, start: int, end: int, end_stream: bool) -> None:
         if start == end or self.ended:
             pass
         elif self.reading and not self.reader.parts and self._on_chunk is not None:
@@ -175,10 +177,10 @@ class Http2Exchange(Stream):
         if end_stream:
             self._deliver_buffered()
 
-    def on_end_without_data(self, connection: "ServerConnection") -> None:
+    def on_end_without_data(self, connection: ServerConnection) -> None:
         self._deliver_buffered()
 
-    def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
+    def on_aborted(self, connection: ServerConnection, reason: CancelReason) -> None:
         on_disconnect = self.on_disconnect
         self._release()
         if on_disconnect is not None:
@@ -229,16 +231,16 @@ class DiscardedRequest(Stream):
         self.reading = False
         self.tail = b""
 
-    def on_data(self, connection: "ServerConnection", data: bytes, start: int, end: int, end_stream: bool) -> None:
+    def on_data(self, connection: ServerConnection, data: bytes, start: int, end: int, end_stream: bool) -> None:
         if end_stream or self.recv_window < connection.windows.stream_window >> 1:
             connection.stop_request(self)
         if end_stream:  # curl 7.88 notices that its own frame has closed the stream only when further input arrives
             connection.send_control(frames.ping(bytes(8), ack=False))
 
-    def on_end_without_data(self, connection: "ServerConnection") -> None:
+    def on_end_without_data(self, connection: ServerConnection) -> None:
         connection.stop_request(self)
 
-    def on_aborted(self, connection: "ServerConnection", reason: CancelReason) -> None:
+    def on_aborted(self, connection: ServerConnection, reason: CancelReason) -> None:
         """No handler is waiting."""
 
 

@@ -120,6 +120,6 @@ def _is_self_signed(certificate: Fields) -> bool:
     loaded = load_x509(certificate.der)
     try:
         loaded.verify_directly_issued_by(loaded)
-    except (InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError):
+    except InvalidSignature, UnsupportedAlgorithm, TypeError, ValueError:
         return False
     return True

@@ -82,7 +82,7 @@ class GuardedSession(ssl.SSLObject):
         """Raises HandshakeFailed if the peer is rejected."""
         try:
             super().do_handshake()
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
+        except ssl.SSLWantReadError, ssl.SSLWantWriteError:
             raise
         except ssl.SSLError as error:
             raise HandshakeFailed(describe_ssl_error(error), self.outgoing.read()) from error

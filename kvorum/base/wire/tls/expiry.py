@@ -43,7 +43,7 @@ def _is_usable_secret(path: Path) -> bool:
             return False
         with path.open("rb") as file:
             return ClusterSecret.parse(file.read(_MAX_SECRET_BYTES)).peer_cas[0].expiry_s > time.time()
-    except (OSError, BadSecret):
+    except OSError, BadSecret:
         return False
 
 
@@ -57,5 +57,5 @@ def _expiry_s(path: str, key: str) -> float:
             load_ca_bundle(context, Path(path))
         certificates = map(read_fields, certificates_in(Path(path).read_bytes()))
         return min(datetime.fromisoformat(certificate.not_after).timestamp() for certificate in certificates)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

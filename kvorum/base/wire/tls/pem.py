@@ -40,7 +40,7 @@ def certificates_in(data: bytes) -> list[bytes]:
 
         try:
             return [each.public_bytes(Encoding.DER) for each in x509.load_pem_x509_certificates(data)]
-        except (ValueError, x509.InvalidVersion):
+        except ValueError, x509.InvalidVersion:
             raise ValueError("there is no certificate in it (PEM)") from None
     return list(map(binascii.a2b_base64, bodies))
 

@@ -10,14 +10,13 @@ import ssl
 import time
 from collections.abc import Callable, Iterable
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from kvorum.base.wire.tls.standard import StandardContext
 
 if TYPE_CHECKING:
     from kvorum.base.telemetry.log_interface import Log
 
-T = TypeVar("T")
 
 RETRY_S: Final = 10.0
 """The retry interval for unusable files that have not changed: the cause may be a disk error or a lack of
@@ -28,7 +27,7 @@ _Version = tuple[int, int, int, int] | None
 tools set after writing the file."""
 
 
-class Reloadable(Generic[T]):
+class Reloadable[T]:
     """The result of `make`, rebuilt whenever its files change."""
 
     def __init__(

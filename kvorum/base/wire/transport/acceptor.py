@@ -4,6 +4,8 @@ An event loop's own listener would not reload certificates, log rejected handsha
 descriptors in reserve.
 """
 
+from __future__ import annotations
+
 import asyncio
 import errno
 import os
@@ -110,7 +112,7 @@ class _Arrival:
 
     __slots__ = ("_advance", "handshake", "peer", "sock")
 
-    def __init__(self, sock: socket.socket, peer: object, advance: Callable[["_Arrival", int], None]) -> None:
+    def __init__(self, sock: socket.socket, peer: object, advance: Callable[[_Arrival, int], None]) -> None:
         self.sock = sock
         self.peer = peer
         self._advance = advance

@@ -24,7 +24,7 @@ def kernel_output_bytes(transport: asyncio.BaseTransport) -> int | None:
         return 0
     try:
         return int.from_bytes(fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4)), sys.byteorder)  # tcp(7), SIOCOUTQ
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return None
 
 
@@ -39,7 +39,7 @@ def has_unread_input(transport: asyncio.BaseTransport) -> bool:
         return False
     try:
         return any(fcntl.ioctl(sock, termios.FIONREAD, bytes(4)))
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return bool(readable_check(sock)())
 
 

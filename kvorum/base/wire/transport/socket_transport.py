@@ -72,12 +72,12 @@ class Transports:
         elif self.read_bytes < READ_BYTES and reading_s < MAX_READING_S / 4:
             self.read_bytes *= 2
 
-    def add(self, transport: "SocketTransport") -> None:
+    def add(self, transport: SocketTransport) -> None:
         self.open.add(transport)
         self.eventual_bytes += transport.EVENTUAL_BYTES
         self.pool.connections += 1
 
-    def remove(self, transport: "SocketTransport") -> None:
+    def remove(self, transport: SocketTransport) -> None:
         self.pool.connections -= 1
         self.open.remove(transport)
         self.eventual_bytes -= transport.EVENTUAL_BYTES
@@ -215,7 +215,7 @@ class SocketTransport(asyncio.Transport):
             self._track_output()
 
     @staticmethod
-    def write_batch(transports: Sequence["SocketTransport"], data: bytes) -> None:
+    def write_batch(transports: Sequence[SocketTransport], data: bytes) -> None:
         """`write` for distinct transports. It encrypts for all, and then sends to all in a loop without bytecode,
         because each system call evicts the interpreter and OpenSSL from the CPU's caches."""
         size = len(data)
@@ -231,7 +231,7 @@ class SocketTransport(asyncio.Transport):
             except OSError as error:
                 transport._lose(error)
         sent_sizes: list[int] = []
-        sends = map(call, [transport._sock.send for transport in direct], records)
+        sends = map(call, [transport._sock.send for transport in direct], records, strict=True)
         while len(sent_sizes) < len(direct):
             try:
                 sent_sizes.extend(sends)  # after an error, it continues with the next socket

@@ -31,7 +31,7 @@ def upload_state(transport: asyncio.BaseTransport) -> tuple[int, int]:
         return 0, 0
     try:
         return _TCP_INFO_FIELDS.unpack(sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FIELDS.size))
-    except (OSError, struct.error):  # a Unix socket, a closed one, or a sandbox with a shorter structure
+    except OSError, struct.error:  # a Unix socket, a closed one, or a sandbox with a shorter structure
         return 0, 0
 
 

@@ -268,6 +268,6 @@ def _print_table(headings: Sequence[str], rows: Iterator[Sequence[str]]) -> None
         for index, column in enumerate(zip(*lines, strict=True)):
             widths[index] = min(max(widths[index], *map(len, column)), MAX_COLUMN_CHARS)
         for cells in lines:
-            sys.stdout.write("  ".join(map(str.ljust, cells, widths)).rstrip() + "\n")
+            sys.stdout.write("  ".join(map(str.ljust, cells, widths, strict=True)).rstrip() + "\n")
     if pending:
         sys.stderr.write("No line matches.\n")

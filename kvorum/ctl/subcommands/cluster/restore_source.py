@@ -47,7 +47,8 @@ class Snapshot:
     @cached_property
     def sha256(self) -> bytes:
         self._file.seek(0)
-        return file_digest(self._file, "sha256").digest()  # type: ignore[arg-type]
+        digest: bytes = file_digest(self._file, "sha256").digest()  # type: ignore[call-overload]
+        return digest
 
     def read(self, offset: int, size_bytes: int) -> bytes:
         self._file.seek(offset)

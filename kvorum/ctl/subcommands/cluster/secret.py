@@ -3,6 +3,8 @@
 Only a tenant's certificate and the checks of a rotation need the cluster.
 """
 
+from __future__ import annotations
+
 import hashlib
 import json
 import os
@@ -146,7 +148,7 @@ def _report_list(count: int, out: Path, until: str, copies: Sequence[Path]) -> N
         print(f"{len(copies)} previous certificates are not revoked. Their copies are named NAME.pem.SERIAL.")
 
 
-def _report_certificate(files: "IssuedFiles", flags: ParsedFlags, until: str, copies: Sequence[Path]) -> None:
+def _report_certificate(files: IssuedFiles, flags: ParsedFlags, until: str, copies: Sequence[Path]) -> None:
     print(f"Issued {files.certificate}, valid until {until} UTC.")
     if copies:
         print(f"The previous certificate is not revoked. To revoke it, use its copy {copies[0]}.")
@@ -226,7 +228,7 @@ def keep_previous(path: Path) -> Path | None:
     """Copies a certificate that is about to be replaced, so that it can be revoked. Connections outlast its expiry."""
     try:
         previous = x509.load_pem_x509_certificate(path.read_bytes())
-    except (FileNotFoundError, ValueError, x509.InvalidVersion):
+    except FileNotFoundError, ValueError, x509.InvalidVersion:
         return None
     copy = path.with_name(f"{path.name}.{previous.serial_number:X}")
     _replace(copy, previous.public_bytes(Encoding.PEM).decode(), 0o644)

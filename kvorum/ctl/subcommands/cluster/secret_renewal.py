@@ -119,7 +119,7 @@ def _parse(path: Path, data: bytes) -> Issued:
     try:
         certificate = x509.load_pem_x509_certificate(data)
         return Issued(path, certificate, common_name_in(certificate.subject), *marks_of(certificate))
-    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType:
         raise CommandFailed(f"{path} is not a certificate: move it away, or issue it again") from None
 
 
@@ -153,7 +153,7 @@ def _has_own_key_or_none(issued: Issued) -> bool:
         key = load_pem_private_key(issued.path.with_suffix(".key").read_bytes(), None)
     except FileNotFoundError:
         return True
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return False
     return key.public_key() == issued.certificate.public_key()
 
@@ -161,7 +161,7 @@ def _has_own_key_or_none(issued: Issued) -> bool:
 def _has_signed(ca: KeyPair, certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(ca.certificate)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

@@ -54,7 +54,7 @@ def _has_only_etcd_buckets(path: str) -> bool:
     try:
         with Path(path).open("rb") as opened:
             buckets = BackupDatabase(opened.fileno()).buckets
-    except (OSError, CorruptFile):  # the caller reads the file again, and reports the error
+    except OSError, CorruptFile:  # the caller reads the file again, and reports the error
         return False
     return b"key" in buckets and not any(name.startswith(b"kvorum") for name in buckets)
 

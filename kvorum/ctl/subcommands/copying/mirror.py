@@ -428,7 +428,7 @@ class Mirror:
                 if self._leases is None:
                     raise
                 await _map_leases(ops, self._leases.regrant_lease)
-            except (Unavailable, Timeout):  # the transaction is idempotent
+            except Unavailable, Timeout:  # the transaction is idempotent
                 await asyncio.sleep(RETRY_DELAY_S)
         self.revision = revision or self.revision
 

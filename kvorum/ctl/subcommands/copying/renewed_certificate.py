@@ -38,7 +38,7 @@ def _read(files: Tls | None) -> Fields | None:
         return None
     try:
         return read_fields(leaf_in(Path(files.certificate).read_bytes()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -94,7 +94,7 @@ def parse_operation(line: str) -> RequestOp:
     try:
         path, remaining = find_command(_REQUESTS, tokens)
         flags = parse(flags_of(path), remaining)
-    except (UnknownCommand, BadFlag, HelpRequested):
+    except UnknownCommand, BadFlag, HelpRequested:
         raise BadInput(f"invalid txn request: {line}") from None
     command = path[-1]
     if command is GET:

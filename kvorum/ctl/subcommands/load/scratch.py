@@ -5,7 +5,7 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum import AsyncClient
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
@@ -14,8 +14,6 @@ from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.runtime.platforms import signal_handler
 from kvorum.ctl.long_jobs import Retries, with_retries
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
-
-T = TypeVar("T")
 
 SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 BATCH_KEYS: Final = 1000
@@ -59,7 +57,7 @@ async def delete_in_batches(client: AsyncClient, prefix: str, value_bytes: int) 
     start, end = argument_bytes(prefix), end_of_prefix(argument_bytes(prefix))
     limit = max(1, min(BATCH_KEYS, BATCH_BYTES // max(1, value_bytes)))
 
-    async def when_admitted(request: Callable[[], Awaitable[T]]) -> T:
+    async def when_admitted[T](request: Callable[[], Awaitable[T]]) -> T:
         return await with_retries(request, Retries(outage_s=0).wait)
 
     with ProgressBar("deleting", 0) as progress:

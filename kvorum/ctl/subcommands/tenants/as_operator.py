@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
+from google.protobuf.message import Message
+
 from kvorum import AsyncClient, Client, EtcdError, errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.keyspaces import ANY_EPOCH, UNSUPPORTED, path_prefix
 from kvorum.client import api
-from kvorum.client.api import Q, R
 from kvorum.client.keyspace import LIST
 from kvorum.ctl.session import Session, create_client, to_command_error
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, DescribeRequest, Description, ListRequest, Users
@@ -23,7 +24,9 @@ def _path_prefix_of(catalog: Catalog, name: str) -> str:
     raise EtcdError(f'kvorum: keyspace "{name}" {problem}', errors.Code.FAILED_PRECONDITION)
 
 
-async def operator_method(client: AsyncClient, name: str, method: api.Method[Q, R]) -> api.Method[Q, R]:
+async def operator_method[Q: Message, R: Message](
+    client: AsyncClient, name: str, method: api.Method[Q, R]
+) -> api.Method[Q, R]:
     """The method in this keyspace, for a client of the default keyspace. Raises EtcdError."""
     prefix = _path_prefix_of(await client.call(LIST, ListRequest(names=[name])), name)
     return api.Method(prefix + method.path, method.request, method.reply)

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum.base.backoff import Backoff
 from kvorum.tools.backup.interfaces import MissingObject, ObjectExists, ObjectStore, StoreFull, StoreUnavailable
@@ -19,8 +19,6 @@ BACKOFF: Final = Backoff(0.1, 5.0)
 COMMAND_TIMEOUT_S: Final = 300.0
 """How long a command other than `backup follow` repeats one call."""
 PROGRESS_S: Final = 15.0
-
-T = TypeVar("T")
 
 
 class Retries:
@@ -37,7 +35,7 @@ class Retries:
         self._logged_at = -inf
         self.errors = 0
 
-    async def __call__(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def __call__[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Returns the call's result. It raises StoreFull at once, since only the caller can free space."""
         now = asyncio.get_running_loop().time
         deadline, delay_s, has_failed = now() + self._timeout_s, 0.0, False
@@ -56,7 +54,7 @@ class Retries:
                     if not has_failed:
                         self._failing += 1
                     has_failed = True
-                except (MissingObject, ObjectExists):
+                except MissingObject, ObjectExists:
                     self._log_response(has_failed)
                     raise
                 else:

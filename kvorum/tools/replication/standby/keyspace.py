@@ -412,7 +412,7 @@ class KeyspaceFollower:
         for is_complete in (True, False):
             try:
                 await update(wanted if is_complete else with_identities_of(wanted, claim.entry.settings))
-            except (TransientError, Fenced):
+            except TransientError, Fenced:
                 raise
             except ReplicationError as error:
                 if is_complete:

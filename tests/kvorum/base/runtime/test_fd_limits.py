@@ -37,7 +37,7 @@ def test_open_fds_are_counted_on_new_and_old_kernels(monkeypatch: pytest.MonkeyP
             def __init__(self, _path: str) -> None:
                 self.st_size = 0
 
-            def stat(self) -> "OlderPath":
+            def stat(self) -> OlderPath:
                 return self
 
         monkeypatch.setattr(fd_limits, "Path", OlderPath)

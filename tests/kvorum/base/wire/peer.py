@@ -163,7 +163,7 @@ class ServerPeer(Peer):
         client = peer.Peer("peer", "alice", b"digest", is_grpc=True, session=peer.Session(self.account))
         self.core = ServerConnection(self.shared, self.wake, self.now, client)
 
-    def started(self, settings: dict[int, int] | None = None) -> "ServerPeer":
+    def started(self, settings: dict[int, int] | None = None) -> ServerPeer:
         self.feed(frames.PREFACE, frames.settings(settings or {}), frames.SETTINGS_ACK)
         return self
 
@@ -221,7 +221,7 @@ class ClientPeer(Peer):
         self.unprocessed_calls.append(call)
         return False
 
-    def started(self, settings: dict[int, int] | None = None) -> "ClientPeer":
+    def started(self, settings: dict[int, int] | None = None) -> ClientPeer:
         self.core.take_output()
         self.feed(frames.settings(settings or {}), frames.SETTINGS_ACK)
         return self

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from kvorum.base.net.listeners import bind_tcp, bind_unix
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
@@ -21,8 +21,6 @@ from kvorum.base.wire.tls import Reloadable
 from kvorum.base.wire.transport.acceptor import Acceptor, ProtocolFactory, RejectionLog, Tls
 from tests.virtual_time import virtual_runner
 from tests.waiting import DEADLINE_S
-
-Result = TypeVar("Result")
 
 
 class Echo:
@@ -98,7 +96,7 @@ class Serving:
         if kind is None:
             assert not self.errors, self.errors
 
-    def call(self, function: Callable[[], Result]) -> Result:
+    def call[Result](self, function: Callable[[], Result]) -> Result:
         """Runs the function on the server's loop and returns its result."""
 
         async def run() -> Result:
@@ -119,7 +117,7 @@ class Serving:
 
         asyncio.run_coroutine_threadsafe(asyncio.wait_for(poll(), DEADLINE_S), self.loop).result(DEADLINE_S + 1)
 
-    def shutdown(self, grace_s: float) -> "Future[None]":
+    def shutdown(self, grace_s: float) -> Future[None]:
         """Starts a graceful shutdown of the server."""
         return asyncio.run_coroutine_threadsafe(self.server.shutdown(grace_s), self.loop)
 

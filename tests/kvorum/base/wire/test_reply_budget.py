@@ -301,7 +301,7 @@ class Lister:
 
         assert self.harness.budget.defer(self.client, self.peer.calls[stream_id], size_bytes, start)
 
-    def wait(self, count: int) -> "Lister":
+    def wait(self, count: int) -> Lister:
         for _ in range(count):
             self.defer(self.open())
         self.harness.clock.advance(2 * POLL_S)

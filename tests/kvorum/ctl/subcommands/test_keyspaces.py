@@ -362,7 +362,7 @@ def test_externally_signed_jwt_with_the_documented_claims_is_valid_only_in_its_k
         assert all(f"`{claim}`" in manual for claim in claims)
 
         def put(**changed):
-            with server.client(token=jwt.encode(claims | changed, secret, "HS256")) as db:
+            with server.client(token=jwt.encode(claims | changed, jwt.Key.load(secret, "HS256"))) as db:
                 path = path_prefix(entry.id, entry.epoch) + api.PUT.path
                 db.call(api.Method(path, api.PUT.request, api.PUT.reply), rpc.PutRequest(key=b"k"))
 

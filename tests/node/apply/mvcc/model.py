@@ -42,7 +42,7 @@ class Model:
     revision: int = 1
     compacted: int = -1
 
-    def copy(self) -> "Model":
+    def copy(self) -> Model:
         return Model(list(self.versions), self.revision, self.compacted)
 
     def header(self) -> ResponseHeader:

@@ -132,7 +132,7 @@ def test_a16_malformed_unsigned_expired_or_forged_jwt_is_rejected(keys: dict[str
     for text in (
         *("", "a", "a.b", "a.b.c", "abcdefghijklmnop.12", "\udcff.a.b", f"{deep}.{encoded(ALICE)}.AAAA"),
         *(unsigned, unsigned + "AAAA", f"{confused}.{base64.urlsafe_b64encode(mac).rstrip(b'=').decode()}"),
-        jwt.encode(ALICE, signing, "RS512"),
+        jwt.encode(ALICE, jwt.Key.load(signing.prepared, "RS512")),
         *(signed({"username": "alice"}), signed({"revision": 7}), signed({"username": 5, "revision": 7})),
         *(signed(ALICE | {"revision": wrong}) for wrong in ("7", -1, True, None, float("nan"), float("inf"), 1 << 64)),
         *(signed(ALICE | {"exp": wrong}) for wrong in (int(time.time()) - 1, 0, "soon", "99999999999", None, [])),

@@ -30,7 +30,7 @@ class Authority:
     """Of the certificates that it signs next."""
 
     def __init__(
-        self, folder: Path, name: str, issuer: "Authority | None" = None, *, identifies_keys: bool = True
+        self, folder: Path, name: str, issuer: Authority | None = None, *, identifies_keys: bool = True
     ) -> None:
         """`issuer` signs it; without one it is a root. Simple tools omit key identifiers and key usage."""
         self._identifies_keys = identifies_keys

@@ -56,12 +56,12 @@ class Endpoint:
         self.sock = sock
 
     @classmethod
-    def tcp(cls, scheme: str = "http", port: int = 0) -> "Endpoint":
+    def tcp(cls, scheme: str = "http", port: int = 0) -> Endpoint:
         sock = listen_tcp(port)
         return cls(f"{scheme}://127.0.0.1:{port_of(sock)}", sock)
 
     @classmethod
-    def unix(cls, path: Path, scheme: str = "unix") -> "Endpoint":
+    def unix(cls, path: Path, scheme: str = "unix") -> Endpoint:
         sock = socket.socket(socket.AF_UNIX)
         sock.bind(str(path))
         sock.listen(64)
@@ -116,7 +116,7 @@ class Recorder:
         return [line for line in self.lines if line["msg"] == msg]
 
 
-_open: list["TestMember"] = []
+_open: list[TestMember] = []
 
 
 class TestMember:
@@ -153,10 +153,10 @@ class TestMember:
     async def start(self) -> None:
         await self.transport.start(self.recorder)
 
-    def set_peers(self, *others: "TestMember", removed: Collection[int] = ()) -> None:
+    def set_peers(self, *others: TestMember, removed: Collection[int] = ()) -> None:
         self.transport.set_members({other.id: other.urls for other in others}, removed)
 
-    def connected(self, other: "TestMember") -> bool:
+    def connected(self, other: TestMember) -> bool:
         return self.transport.connected_since(other.id) is not None
 
 

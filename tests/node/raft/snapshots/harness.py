@@ -51,7 +51,7 @@ class Follower:
         routes = self.under_test.receiver.routes
         self.member = TestMember(FOLLOWER, [endpoint], cluster_id=CLUSTER, routes=routes, tls=tls)
 
-    async def __aenter__(self) -> "Follower":
+    async def __aenter__(self) -> Follower:
         await self.member.start()
         await self.proxy.open()
         return self

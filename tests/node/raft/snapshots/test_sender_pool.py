@@ -206,7 +206,7 @@ class FailingChannel:
         self._chunks = chunks
         self._sent = 0
 
-    def stream(self, _path: str, _metadata: object) -> "FailingChannel":
+    def stream(self, _path: str, _metadata: object) -> FailingChannel:
         return self
 
     async def send(self, _message: bytes) -> None:
