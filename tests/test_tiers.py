@@ -31,7 +31,7 @@ sys.exit(pytest.main(["--collect-only", "-qq"], [Plugin()]))
 def expressions(*arguments):
     """The marker expressions that make would run."""
     commands = run(["make", "--dry-run", "-f", ".ci/stages.mk", *arguments], cwd=ROOT, env=ENVIRONMENT).stdout
-    return re.findall(r"pytest -n [^']* -m '([^']*)'", commands)
+    return re.findall(r"(?:pytest|tests.archive.run \S+) -n [^']* -m '([^']*)'", commands)
 
 
 class Marker(int):

@@ -6,6 +6,15 @@ from pathlib import Path
 PAGE = Path(__file__).parents[3] / "docs" / "client.md"
 EXAMPLE = re.compile(r"^```python( title=.mTLS.)?\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
+IMPORT_ALL = """
+import importlib, pkgutil
+for name in ("kvorum.client", "kvorum.base.cli", "kvorum.ctl", "kvorum.etcd3", "kvorum.base.wire.tls", "kvorum.embed"):
+    for module in pkgutil.walk_packages(importlib.import_module(name).__path__, name + "."):
+        if not module.name.endswith("gevent_loop"):
+            importlib.import_module(module.name)
+"""
+"""Source that imports every module of the client and kvorumctl, to precede the examples."""
+
 
 def examples(tls):
     """Yields each example's code, padded so that line numbers match the page."""

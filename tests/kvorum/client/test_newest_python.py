@@ -4,8 +4,7 @@ import pytest
 
 from kvorum import Client
 from tests.commands import run
-from tests.kvorum.client.doc_examples import examples
-from tests.kvorum.client.test_platforms import IMPORT_ALL
+from tests.kvorum.client.doc_examples import IMPORT_ALL, examples
 from tests.tiers import ROOT
 
 BIN = ROOT / ".venv-newest/bin"

@@ -11,18 +11,10 @@ from packaging.requirements import Requirement
 
 from kvorum import Client
 from tests.kvorum.client import other_platform
-from tests.kvorum.client.doc_examples import examples
+from tests.kvorum.client.doc_examples import IMPORT_ALL, examples
 from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.parametrize("platform", ["darwin", "win32"])]
-
-IMPORT_ALL = """
-import importlib, pkgutil
-for name in ("kvorum.client", "kvorum.base.cli", "kvorum.ctl", "kvorum.etcd3", "kvorum.base.wire.tls", "kvorum.embed"):
-    for module in pkgutil.walk_packages(importlib.import_module(name).__path__, name + "."):
-        if not module.name.endswith("gevent_loop"):
-            importlib.import_module(module.name)
-"""
 
 
 def command(platform, *arguments):

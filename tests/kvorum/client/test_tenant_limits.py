@@ -10,6 +10,7 @@ from kvorum import Busy, Client
 from kvorum.client import api
 from kvorum.client.calls import kv
 from kvorum.client.core import Core
+from kvorum.client.watch import AsyncWatchReplies
 from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start_in_process, start_in_process_proxy
 from tests.waiting import DEADLINE_S, wait_for
@@ -110,7 +111,14 @@ def test_idle_live_whose_token_has_expired_sends_no_read(monkeypatch, is_proxied
         reads.append(key)
         return False
 
+    restarts, restart = [], AsyncWatchReplies._restart_without_revision
+
+    async def recording_restart(*arguments, **options):
+        restarts.append(has_restarted := await restart(*arguments, **options))
+        return has_restarted
+
     monkeypatch.setattr("kvorum.client.watch.is_rolled_back", counting_check)
+    monkeypatch.setattr(AsyncWatchReplies, "_restart_without_revision", recording_restart)
     with start_in_process({"bcrypt-cost": "4"}) as member, start_in_process_proxy([member.address], {}) as proxy:
         for command in ("user add root:secret", "user grant-role root root", "auth enable"):
             assert ctl(member, command).status == 0
@@ -119,6 +127,8 @@ def test_idle_live_whose_token_has_expired_sends_no_read(monkeypatch, is_proxied
             credentials = db._inner._core._credentials
             time.sleep(0.1)  # the watch opens in the background
             credentials.set_token("expired.1")
-            wait_for(lambda: reads or credentials.token not in (None, "expired.1"))
+            # A put between the login and the new stream would end the idleness, and rightly cause a read.
+            wait_for(lambda: reads or any(restarts))
+            assert credentials.token not in (None, "expired.1")
             assert live.changed(db.put("k/new", "").revision - 1) and "k/new" in live
     assert not reads
