@@ -9,7 +9,7 @@ set -eu
 
 # The servers run on this version only, because rocksdict has no build for a later one.
 VERSION=$(cat .python-version)
-PACKAGES="on Debian and Ubuntu, venv is the package python$VERSION-venv"
+VENV_PACKAGE="Debian's and Ubuntu's builds also need the package python$VERSION-venv."
 
 fail() {
     printf '%s\n' "$*" >&2
@@ -55,8 +55,8 @@ find_python() {
 
 fail_for_python() {
     reason=$(inspect "$1" ensurepip) || :
-    fail "kvorum requires Python $VERSION with venv, but $1 ${reason:-does not run}. Install such a Python" \
-        "($PACKAGES), or uv or micromamba to download one." \
+    fail "kvorum requires Python $VERSION with venv, but $1 ${reason:-does not run}. Install Python $VERSION," \
+        "or install uv or micromamba, with which make downloads it. $VENV_PACKAGE" \
         "Then run make without PYTHON=, or with PYTHON=/path/to/python."
 }
 
@@ -116,7 +116,7 @@ create() {
     else
         printf 'PATH has no Python %s with venv. Creating %s with uv or micromamba\n' "$VERSION" "$VENV"
         create_with_uv || create_with_micromamba ||
-            fail "The download failed. Install Python $VERSION with venv ($PACKAGES), and run make again."
+            fail "The download failed. Install Python $VERSION, and run make again. $VENV_PACKAGE"
     fi
 }
 

@@ -1,17 +1,12 @@
 """Several members as child processes that form one cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
+import kvorum
 from kvorum.embed.process_group import TIMEOUT_S, wait_until
 from kvorum.embed.server import Server
-
-if TYPE_CHECKING:
-    from kvorum import Client
-
 
 STATUS_TIMEOUT_S: Final = 1.0
 
@@ -93,11 +88,9 @@ class Cluster(ServerGroup[Server]):
             raise ValueError(f"a cluster needs at least one member, not {size}")
         super().__init__(Server(flags=flags, name=f"m{index + 1}", program=program) for index in range(size))
 
-    def client(self, **options: Any) -> Client:
+    def client(self, **options: Any) -> kvorum.Client:
         """A client for all members, which `close` closes too. `options` are those of `Client`."""
-        from kvorum import Client
-
-        return self._resources.enter_context(Client(self.endpoints, **options))
+        return self._resources.enter_context(kvorum.Client(self.endpoints, **options))
 
     def leader(self, timeout: float = TIMEOUT_S, **options: Any) -> Server:
         """Waits until a quorum of members agrees on a running leader, and returns it. `options` are those of `Client`,

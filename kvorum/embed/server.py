@@ -11,9 +11,11 @@ import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from kvorum.base.runtime.exit import STORE_PACKAGE, missing_package_message
 from kvorum.base.runtime.platforms import LINUX_ONLY, is_linux
 from kvorum.embed.ports import Port
 from kvorum.embed.process_group import TIMEOUT_S, ProcessGroup, wait_until
@@ -46,9 +48,12 @@ class Server:
         """`directory` keeps the data and the log; the default is a temporary one that `close` deletes. `flags` are
         member flags, such as `{"quota-backend-bytes": 10**6}`; `cert-file` or `auto-tls` makes the endpoint `https`.
         `port` is the client port, and the next one the peer port; the default is two free ports. `program` is another
-        server with the same flags, such as `["etcd"]`. Raises StartError on systems other than Linux."""
+        server with the same flags, such as `["etcd"]`. Raises StartError on systems other than Linux, and on a Python
+        where members do not run."""
         if not is_linux():
             raise StartError(LINUX_ONLY)
+        if not program and find_spec(STORE_PACKAGE) is None:
+            raise StartError(missing_package_message(STORE_PACKAGE))
         self.name = name
         """The member's name."""
         self.flags = {flag.lstrip("-"): _flag_text(value) for flag, value in (flags or {}).items()}

@@ -1,7 +1,5 @@
 """The blocking wrappers of locks and elections (`recipes/locks.py`)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

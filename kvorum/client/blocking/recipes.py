@@ -1,7 +1,5 @@
 """The blocking wrappers of barriers, queues, live prefixes, services, mirrors and STM."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, Mapping, ValuesView
 from functools import partial, wraps
 from typing import Any, Concatenate, Self

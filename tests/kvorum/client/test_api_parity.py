@@ -4,11 +4,13 @@ import builtins
 import inspect
 import re
 import typing
+from annotationlib import Format, get_annotations
 from pathlib import Path
 
 import pytest
 
 import kvorum
+from kvorum.embed import Cluster
 from ops import blocking_calls
 
 pytestmark = pytest.mark.live
@@ -41,8 +43,8 @@ def test_blocking_and_async_classes_have_same_methods_and_parameters(async_class
             inspect.getattr_static(blocking_class, name),
         )
         if inspect.isfunction(async_method) and name != "atomic":
-            assert list(inspect.signature(async_method).parameters.values()) == list(
-                inspect.signature(blocking_method).parameters.values()
+            assert list(inspect.signature(async_method, annotation_format=Format.STRING).parameters.values()) == list(
+                inspect.signature(blocking_method, annotation_format=Format.STRING).parameters.values()
             ), name
 
 
@@ -56,7 +58,8 @@ def test_every_type_that_a_public_method_returns_is_exported():
         for name, member in inspect.getmembers_static(kind):
             function = getattr(member, "fget", member)
             if inspect.isfunction(function) and not name.startswith("_"):
-                returned.update(re.findall(r"(?<![.\w])[A-Z]\w+", str(function.__annotations__.get("return"))))
+                annotation = get_annotations(function, format=Format.STRING).get("return", "")
+                returned.update(re.findall(r"(?<![.\w])[A-Z]\w+", annotation))
     assert {"Written", "AsyncLock"} <= returned
     assert returned - {*kvorum.__all__, *dir(typing), *dir(builtins)} == set()
 
@@ -66,3 +69,13 @@ def test_signatures_of_public_classes_can_be_inspected():
     for kind in filter(inspect.isclass, (getattr(kvorum, name) for name in kvorum.__all__)):
         for name, function in inspect.getmembers_static(kind, inspect.isfunction):
             assert inspect.signature(function) is not None, (kind, name)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [kvorum.Lock.__init__, kvorum.Queue.__init__, kvorum.Live.__init__, Cluster.running.fget],
+    ids=lambda function: function.__qualname__,
+)
+def test_type_hints_of_generic_classes_resolve(function):
+    """An annotation that is kept as a string cannot see the type parameters of its class."""
+    assert "return" in typing.get_type_hints(function)

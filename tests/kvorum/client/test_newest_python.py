@@ -38,3 +38,9 @@ def test_member_names_the_python_to_use_and_writes_nothing(tmp_path):
     version = (ROOT / ".python-version").read_text().strip()
     assert f"use Python {version} or the release archive" in result.stderr
     assert not list(tmp_path.iterdir())
+
+
+def test_embedded_server_names_the_python_to_use_before_it_starts(tmp_path):
+    program = "from kvorum.embed import Server, StartError\ntry: Server()\nexcept StartError as error: print(error)"
+    result = run([BIN / "python", "-c", program], cwd=tmp_path)
+    assert result.stdout.startswith("the required package rocksdict is not installed; it has no build for Python")
