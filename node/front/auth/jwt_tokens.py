@@ -76,12 +76,13 @@ def check_keys(settings: AuthTokens, log: Logger) -> None:
 
 def load_keys(settings: AuthTokens) -> JwtKeys:
     """Reads the files that --auth-token names, and binds their keys to its method. Raises StartFailed."""
-    signing_key, verification_key = _read_keys(settings)
-    load = partial(jwt.Key.load, algorithm=settings.sign_method)
+    private_key, public_key = _read_keys(settings)
     try:
-        return JwtKeys(None if signing_key is None else load(signing_key), load(verification_key))
+        signing_key = None if private_key is None else jwt.Key.load(private_key, settings.sign_method)
+        verification_key = jwt.Key.load(public_key, settings.sign_method)
     except jwt.InvalidKeyError as error:
         raise StartFailed(f"auth: cannot use the keys of --auth-token: {error}") from None
+    return JwtKeys(signing_key, verification_key)
 
 
 def _read_keys(settings: AuthTokens) -> tuple[PrivateKey | bytes | None, PublicKey | bytes]:

@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+from kvorum import Client
+
 PAGE = Path(__file__).parents[3] / "docs" / "client.md"
 EXAMPLE = re.compile(r"^```python( title=.mTLS.)?\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
@@ -13,7 +15,6 @@ for name in ("kvorum.client", "kvorum.base.cli", "kvorum.ctl", "kvorum.etcd3", "
         if not module.name.endswith("gevent_loop"):
             importlib.import_module(module.name)
 """
-"""Source that imports every module of the client and kvorumctl, to precede the examples."""
 
 
 def examples(tls):
@@ -22,3 +23,12 @@ def examples(tls):
     for match in EXAMPLE.finditer(text):
         if bool(match[1]) is tls:
             yield "\n" * text.count("\n", 0, match.start(2)) + match[2]
+
+
+def write_program(server, directory):
+    """Empties the server, and writes `program.py`, which imports every client module and runs the examples on it."""
+    with Client(server.address) as db:
+        db.delete(prefix="")
+    port = server.address.rpartition(":")[2]
+    code = "".join(examples(tls=False)).replace("2379", port)
+    (directory / "program.py").write_text(IMPORT_ALL + code)

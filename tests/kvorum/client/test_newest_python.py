@@ -2,9 +2,8 @@
 
 import pytest
 
-from kvorum import Client
 from tests.commands import run
-from tests.kvorum.client.doc_examples import IMPORT_ALL, examples
+from tests.kvorum.client.doc_examples import write_program
 from tests.tiers import ROOT
 
 BIN = ROOT / ".venv-newest/bin"
@@ -18,10 +17,7 @@ pytestmark = [
 
 
 def test_client_modules_import_and_manual_examples_run_without_deprecation_warnings(kvorum_server, tmp_path):
-    with Client(kvorum_server.address) as db:
-        db.delete(prefix="")
-    port = kvorum_server.address.rpartition(":")[2]
-    (tmp_path / "program.py").write_text(IMPORT_ALL + "".join(examples(tls=False)).replace("2379", port))
+    write_program(kvorum_server, tmp_path)
     result = run([BIN / "python", "-W", "error::DeprecationWarning", "program.py"], cwd=tmp_path)
     assert "host-1, busy" in result.stdout
 

@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from kvorum import Client
 from tests.kvorum.client import other_platform
-from tests.kvorum.client.doc_examples import IMPORT_ALL, examples
+from tests.kvorum.client.doc_examples import write_program
 from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.parametrize("platform", ["darwin", "win32"])]
@@ -31,10 +30,7 @@ def run(platform, *arguments, status=0, **options):
 
 
 def test_client_modules_import_and_manual_examples_run_on_macos_and_windows(platform, kvorum_server, tmp_path):
-    with Client(kvorum_server.address) as db:
-        db.delete(prefix="")
-    code = "".join(examples(tls=False)).replace("2379", kvorum_server.address.rpartition(":")[2])
-    (tmp_path / "program.py").write_text(IMPORT_ALL + code)
+    write_program(kvorum_server, tmp_path)
     assert "host-1, busy" in run(platform, "program", cwd=tmp_path)
 
 

@@ -111,10 +111,12 @@ def test_idle_live_whose_token_has_expired_sends_no_read(monkeypatch, is_proxied
         reads.append(key)
         return False
 
-    restarts, restart = [], AsyncWatchReplies._restart_without_revision
+    restarts = []
+    restart = AsyncWatchReplies._restart_without_revision
 
     async def recording_restart(*arguments, **options):
-        restarts.append(has_restarted := await restart(*arguments, **options))
+        has_restarted = await restart(*arguments, **options)
+        restarts.append(has_restarted)
         return has_restarted
 
     monkeypatch.setattr("kvorum.client.watch.is_rolled_back", counting_check)
