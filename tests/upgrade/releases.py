@@ -33,8 +33,8 @@ OLDEST_ROLLING = "e81351e9"
 BEFORE_BATCHED_RENEWALS = "3545f161"
 """Release 0.34.0."""
 
-LAST_RELEASE = "bb5cb358"
-LAST_VERSION = "0.35.0"
+LAST_RELEASE = "cca9303e"
+LAST_VERSION = "0.36.0"
 """The release before the one in the checkout. Raise both with the first change after a release."""
 
 
