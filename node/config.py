@@ -259,6 +259,7 @@ class Config:
     enable_console: bool
     enable_pprof: bool
     enable_v2: bool
+    allow_v2_without_auth: bool
     v2_proxy: V2Proxy
 
     auth_tokens: AuthTokens

@@ -219,6 +219,7 @@ def build_config(
         enable_console=values.switch("enable-console"),
         enable_pprof=values.switch("enable-pprof"),
         enable_v2=values.switch("enable-v2"),
+        allow_v2_without_auth=values.switch("allow-v2-without-auth"),
         v2_proxy=v2_proxy(values, client_tls, peer_tls, auto_tls),
         auth_tokens=read_auth_token(values.text("auth-token"), values.number("auth-token-ttl"), log_records),
         bcrypt_cost=read_bcrypt_cost(values.number("bcrypt-cost"), log_records),

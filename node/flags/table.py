@@ -338,6 +338,12 @@ AUTH: Final = (
 
 SERVICE: Final = (
     Flag("enable-v2", B, "false", "Serve the v2 HTTP API at /v2. It has its own keys, users and roles."),
+    Flag(
+        "allow-v2-without-auth",
+        B,
+        "false",
+        "Serve v2 keys to every client while only the v3 API has authentication enabled.",
+    ),
     Flag("enable-console", B, "true", "Serve the web console at /console. Requires --enable-grpc-gateway."),
     Flag("enable-grpc-gateway", B, "true", "Also serve the API as JSON over HTTP (gRPC gateway)."),
     Flag("auto-compaction-mode", S, "periodic", "Auto-compaction by age (periodic) or by count (revision)."),
