@@ -64,13 +64,16 @@ CLUSTER_SETTINGS: Final = _capability("cluster-settings", store_format=10)
 BACKUP_EXPECTATION: Final = _capability("backup-expectation")
 """No operation needs it: the member stores whether the cluster expects a continuous backup."""
 
+RELEASED_NAMES: Final = _capability("released-names", store_format=11)
+"""No operation needs it: a member records the common names that keyspaces lose only while every member can."""
+
 BASELINE: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
     *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN, ORIGIN, IDENTITIES, REVOKED_NAMES),
 )
 """The capabilities of release 0.31.0, the oldest that may run beside this one."""
 
-CAPABILITIES: Final = (*BASELINE, REVISION_BUMP, CLUSTER_SETTINGS, BACKUP_EXPECTATION)
+CAPABILITIES: Final = (*BASELINE, REVISION_BUMP, CLUSTER_SETTINGS, BACKUP_EXPECTATION, RELEASED_NAMES)
 
 
 class Release(NamedTuple):

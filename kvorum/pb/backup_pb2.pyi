@@ -270,7 +270,7 @@ class Mark(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., ms: _Optional[int] = ...) -> None: ...
 
 class Observation(_message.Message):
-    __slots__ = ("revision", "ms", "compact_revision", "raft_term", "entry", "users", "granted", "revoked", "all_leases", "keyspaces_created", "cluster_settings")
+    __slots__ = ("revision", "ms", "compact_revision", "raft_term", "entry", "users", "granted", "revoked", "all_leases", "keyspaces_created", "cluster_settings", "released")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     MS_FIELD_NUMBER: _ClassVar[int]
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -282,6 +282,7 @@ class Observation(_message.Message):
     ALL_LEASES_FIELD_NUMBER: _ClassVar[int]
     KEYSPACES_CREATED_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_FIELD_NUMBER: _ClassVar[int]
     revision: int
     ms: int
     compact_revision: int
@@ -293,7 +294,8 @@ class Observation(_message.Message):
     all_leases: bool
     keyspaces_created: int
     cluster_settings: _operator_pb2.ClusterSettings
-    def __init__(self, revision: _Optional[int] = ..., ms: _Optional[int] = ..., compact_revision: _Optional[int] = ..., raft_term: _Optional[int] = ..., entry: _Optional[_Union[_operator_pb2.CatalogEntry, _Mapping[str, object]]] = ..., users: _Optional[_Union[_operator_pb2.Users, _Mapping[str, object]]] = ..., granted: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., revoked: _Optional[_Iterable[int]] = ..., all_leases: _Optional[bool] = ..., keyspaces_created: _Optional[int] = ..., cluster_settings: _Optional[_Union[_operator_pb2.ClusterSettings, _Mapping[str, object]]] = ...) -> None: ...
+    released: _operator_pb2.ReleasedNames
+    def __init__(self, revision: _Optional[int] = ..., ms: _Optional[int] = ..., compact_revision: _Optional[int] = ..., raft_term: _Optional[int] = ..., entry: _Optional[_Union[_operator_pb2.CatalogEntry, _Mapping[str, object]]] = ..., users: _Optional[_Union[_operator_pb2.Users, _Mapping[str, object]]] = ..., granted: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., revoked: _Optional[_Iterable[int]] = ..., all_leases: _Optional[bool] = ..., keyspaces_created: _Optional[int] = ..., cluster_settings: _Optional[_Union[_operator_pb2.ClusterSettings, _Mapping[str, object]]] = ..., released: _Optional[_Union[_operator_pb2.ReleasedNames, _Mapping[str, object]]] = ...) -> None: ...
 
 class Hash(_message.Message):
     __slots__ = ("revision", "compact_revision", "hash")

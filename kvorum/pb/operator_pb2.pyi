@@ -23,14 +23,48 @@ class ClusterSettings(_message.Message):
     def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
 
 class UpdateClusterRequest(_message.Message):
-    __slots__ = ("settings", "keep_alarms", "is_initial")
+    __slots__ = ("settings", "keep_alarms", "is_initial", "released")
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     KEEP_ALARMS_FIELD_NUMBER: _ClassVar[int]
     IS_INITIAL_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_FIELD_NUMBER: _ClassVar[int]
     settings: ClusterSettings
     keep_alarms: bool
     is_initial: bool
-    def __init__(self, settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., keep_alarms: _Optional[bool] = ..., is_initial: _Optional[bool] = ...) -> None: ...
+    released: EditReleasedNames
+    def __init__(self, settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., keep_alarms: _Optional[bool] = ..., is_initial: _Optional[bool] = ..., released: _Optional[_Union[EditReleasedNames, _Mapping[str, object]]] = ...) -> None: ...
+
+class ReleasedName(_message.Message):
+    __slots__ = ("name", "keyspace", "version", "is_copied")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    KEYSPACE_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    IS_COPIED_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    keyspace: str
+    version: int
+    is_copied: bool
+    def __init__(self, name: _Optional[str] = ..., keyspace: _Optional[str] = ..., version: _Optional[int] = ..., is_copied: _Optional[bool] = ...) -> None: ...
+
+class ReleasedNames(_message.Message):
+    __slots__ = ("names", "version", "more", "oldest_version")
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    OLDEST_VERSION_FIELD_NUMBER: _ClassVar[int]
+    names: _containers.RepeatedCompositeFieldContainer[ReleasedName]
+    version: int
+    more: bool
+    oldest_version: int
+    def __init__(self, names: _Optional[_Iterable[_Union[ReleasedName, _Mapping[str, object]]]] = ..., version: _Optional[int] = ..., more: _Optional[bool] = ..., oldest_version: _Optional[int] = ...) -> None: ...
+
+class EditReleasedNames(_message.Message):
+    __slots__ = ("add", "lift")
+    ADD_FIELD_NUMBER: _ClassVar[int]
+    LIFT_FIELD_NUMBER: _ClassVar[int]
+    add: _containers.RepeatedCompositeFieldContainer[ReleasedName]
+    lift: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, add: _Optional[_Iterable[_Union[ReleasedName, _Mapping[str, object]]]] = ..., lift: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class CatalogEntry(_message.Message):
     __slots__ = ("id", "lineage", "state", "epoch", "version", "attempt", "replicator", "progress", "name", "settings", "imported_row", "restored")
@@ -240,7 +274,7 @@ class ForgetBackupResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class ListRequest(_message.Message):
-    __slots__ = ("names", "after_id", "known_digest", "usage", "changes_only", "changed_since", "known_identities", "tombstones")
+    __slots__ = ("names", "after_id", "known_digest", "usage", "changes_only", "changed_since", "known_identities", "tombstones", "released_after")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     AFTER_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_DIGEST_FIELD_NUMBER: _ClassVar[int]
@@ -249,6 +283,7 @@ class ListRequest(_message.Message):
     CHANGED_SINCE_FIELD_NUMBER: _ClassVar[int]
     KNOWN_IDENTITIES_FIELD_NUMBER: _ClassVar[int]
     TOMBSTONES_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_AFTER_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     after_id: int
     known_digest: int
@@ -257,10 +292,11 @@ class ListRequest(_message.Message):
     changed_since: int
     known_identities: int
     tombstones: bool
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ..., changes_only: _Optional[bool] = ..., changed_since: _Optional[int] = ..., known_identities: _Optional[int] = ..., tombstones: _Optional[bool] = ...) -> None: ...
+    released_after: int
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., after_id: _Optional[int] = ..., known_digest: _Optional[int] = ..., usage: _Optional[bool] = ..., changes_only: _Optional[bool] = ..., changed_since: _Optional[int] = ..., known_identities: _Optional[int] = ..., tombstones: _Optional[bool] = ..., released_after: _Optional[int] = ...) -> None: ...
 
 class Catalog(_message.Message):
-    __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes", "changed_names", "index", "partial", "total", "identities", "identities_digest")
+    __slots__ = ("header", "digest", "keyspaces", "more", "free_bytes", "changed_names", "index", "partial", "total", "identities", "identities_digest", "released", "released_digest")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     KEYSPACES_FIELD_NUMBER: _ClassVar[int]
@@ -272,6 +308,8 @@ class Catalog(_message.Message):
     TOTAL_FIELD_NUMBER: _ClassVar[int]
     IDENTITIES_FIELD_NUMBER: _ClassVar[int]
     IDENTITIES_DIGEST_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_DIGEST_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     digest: int
     keyspaces: _containers.RepeatedCompositeFieldContainer[Description]
@@ -283,7 +321,9 @@ class Catalog(_message.Message):
     total: int
     identities: Identities
     identities_digest: int
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ..., changed_names: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., partial: _Optional[bool] = ..., total: _Optional[int] = ..., identities: _Optional[_Union[Identities, _Mapping[str, object]]] = ..., identities_digest: _Optional[int] = ...) -> None: ...
+    released: ReleasedNames
+    released_digest: int
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., digest: _Optional[int] = ..., keyspaces: _Optional[_Iterable[_Union[Description, _Mapping[str, object]]]] = ..., more: _Optional[bool] = ..., free_bytes: _Optional[int] = ..., changed_names: _Optional[_Iterable[str]] = ..., index: _Optional[int] = ..., partial: _Optional[bool] = ..., total: _Optional[int] = ..., identities: _Optional[_Union[Identities, _Mapping[str, object]]] = ..., identities_digest: _Optional[int] = ..., released: _Optional[_Union[ReleasedNames, _Mapping[str, object]]] = ..., released_digest: _Optional[int] = ...) -> None: ...
 
 class CreateRequest(_message.Message):
     __slots__ = ("name", "nonce", "lineage", "settings", "importing", "replaces")
@@ -380,7 +420,7 @@ class DescribeRequest(_message.Message):
     def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ..., v2: _Optional[bool] = ..., immediate: _Optional[bool] = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Description(_message.Message):
-    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2", "busy_seconds", "parked_requests", "queued_writes", "origin", "cluster_settings", "members_enabling_auth")
+    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2", "busy_seconds", "parked_requests", "queued_writes", "origin", "cluster_settings", "released_version", "members_enabling_auth")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -401,6 +441,7 @@ class Description(_message.Message):
     QUEUED_WRITES_FIELD_NUMBER: _ClassVar[int]
     ORIGIN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    RELEASED_VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_ENABLING_AUTH_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     entry: CatalogEntry
@@ -422,8 +463,9 @@ class Description(_message.Message):
     queued_writes: int
     origin: Origin
     cluster_settings: ClusterSettings
+    released_version: int
     members_enabling_auth: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ..., busy_seconds: _Optional[float] = ..., parked_requests: _Optional[int] = ..., queued_writes: _Optional[int] = ..., origin: _Optional[_Union[Origin, _Mapping[str, object]]] = ..., cluster_settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., members_enabling_auth: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ..., busy_seconds: _Optional[float] = ..., parked_requests: _Optional[int] = ..., queued_writes: _Optional[int] = ..., origin: _Optional[_Union[Origin, _Mapping[str, object]]] = ..., cluster_settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., released_version: _Optional[int] = ..., members_enabling_auth: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Origin(_message.Message):
     __slots__ = ("id", "ancestors", "began_empty", "bumps", "restore")

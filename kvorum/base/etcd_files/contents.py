@@ -20,6 +20,7 @@ CATALOG_CREATED: Final = b"created"
 CATALOG_ENTRY: Final = b"entry"
 CATALOG_IDS: Final = b"ids"
 CATALOG_ORIGIN: Final = b"origin"
+CATALOG_RELEASED: Final = b"released"
 CATALOG_SETTINGS: Final = b"settings"
 """Only the file of a whole cluster has this bucket. For its keys, see `node/apply/machine`."""
 

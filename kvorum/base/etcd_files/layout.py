@@ -21,6 +21,7 @@ from kvorum.base.etcd_files.contents import (
     CATALOG_ENTRY,
     CATALOG_IDS,
     CATALOG_ORIGIN,
+    CATALOG_RELEASED,
     CATALOG_SETTINGS,
     ETCD_BUCKETS,
     V2_BUCKET,
@@ -59,6 +60,7 @@ class CatalogRows(NamedTuple):
     """The serialized entries by keyspace ID, in rising order."""
     origin: bytes = b""
     settings: bytes = b""
+    released: bytes = b""
 
 
 def keyspace_file(rows: KeyspaceRows, entry: CatalogEntry | None) -> Iterator[Bucket]:
@@ -104,7 +106,7 @@ def _kvorum_buckets(
 ) -> Iterator[Bucket]:
     ids = b"".join(keyspace_id.to_bytes(8) for keyspace_id in catalog.named_entries)
     listed = (CATALOG_CREATED, catalog.created), (CATALOG_ENTRY, catalog.default_entry), (CATALOG_IDS, ids)
-    own = (CATALOG_ORIGIN, catalog.origin), (CATALOG_SETTINGS, catalog.settings)
+    own = (CATALOG_ORIGIN, catalog.origin), (CATALOG_RELEASED, catalog.released), (CATALOG_SETTINGS, catalog.settings)
     if rows := [(key, value) for key, value in (*listed, *own) if value]:
         yield CATALOG_BUCKET, rows
     for keyspace_id, entry in catalog.named_entries.items():

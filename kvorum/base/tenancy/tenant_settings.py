@@ -124,6 +124,11 @@ def revoked_names_error(names: Collection[str], max_count: int = MAX_REVOKED) ->
         return f"this keyspace has at most {max_count} revoked names; `kvorumctl certificate unrevoke --name` lifts one"
     if "root" in names:
         return "the name root cannot be revoked; revoke its certificate's file"
+    return common_names_error(names)
+
+
+def common_names_error(names: Collection[str]) -> str | None:
+    """Returns the reason why one of these is not a valid common name, if any."""
     return next(filter(None, (_identity_error(Identity(COMMON_NAME, name)) for name in names)), None)
 
 

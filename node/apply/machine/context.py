@@ -9,9 +9,11 @@ from kvorum.node.apply.machine.parking import NO_CLIENT, Parking
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT
 from kvorum.node.apply.mvcc.steps import Reply
 from kvorum.node.apply.mvcc.store import Store
+from kvorum.node.capabilities import Capability
 from kvorum.node.links.requests import ACCESS_SEQUENCE, MORE, REPLY
 from kvorum.node.links.stats import histogram
 from kvorum.node.membership import Membership
+from kvorum.pb.rpc_pb2 import Member
 
 Handler = Callable[[bytes], Reply]
 """Takes a record's body, returns the reply or the steps that remain; raises ApiError, as they may."""
@@ -65,6 +67,9 @@ class ExecutionContext:
 
     def with_timers(self, handlers: Handlers) -> Handlers:
         return {op: self.timed(op, handler) for op, handler in handlers.items()}
+
+    def members_lacking(self, capability: Capability) -> list[Member]:
+        return self._membership.lacking(capability)
 
     def require_format(self, number: int) -> None:
         """Raises the store format with the current request."""

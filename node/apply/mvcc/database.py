@@ -46,11 +46,12 @@ PARKED_FORMAT: Final = 7
 IDENTITIES_FORMAT: Final = 8
 REVOKED_NAMES_FORMAT: Final = 9
 SETTINGS_FORMAT: Final = 10
-FORMAT: Final = SETTINGS_FORMAT
+RELEASED_NAMES_FORMAT: Final = 11
+FORMAT: Final = RELEASED_NAMES_FORMAT
 """The newest supported store format. 1: keys, leases, members, alarms; 2: adds users and roles; 3: stores large values
 once, in blob files; 4: adds the catalog entry of a replicated keyspace; 5: adds named keyspaces; 6: adds the v2
 tree; 7: holds parked requests, and returns to its earlier format when they are complete; 8: adds user patterns
-and revoked certificates; 9: adds revoked names; 10: adds the cluster's settings.
+and revoked certificates; 9: adds revoked names; 10: adds the cluster's settings; 11: adds released names.
 
 A store records the lowest format that covers its contents. So mixed-version clusters and rollbacks work until a feature
 is used that the older release lacks.

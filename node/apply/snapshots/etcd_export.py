@@ -18,7 +18,7 @@ from kvorum.base.etcd_files.contents import (
 )
 from kvorum.base.etcd_files.layout import CatalogRows, KeyspaceRows, cluster_file, keyspace_file
 from kvorum.base.etcd_files.writer import Row, write_database
-from kvorum.node.apply.machine import catalog, origin, settings
+from kvorum.node.apply.machine import catalog, origin, released, settings
 from kvorum.node.apply.machine.alarms import TABLE as ALARM_TABLE
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.lessor import CHECKPOINT_TABLE, LEASE_TABLE
@@ -83,6 +83,7 @@ def cluster_buckets(database: Database, term: int = 0) -> Iterator[Bucket]:
             complete,
             database.get(origin.ROW) or b"",
             database.get(settings.ROW) or b"",
+            released.read_stored(database).SerializeToString(),
         ),
         lambda keyspace_id: _keyspace_rows(views[keyspace_id]),
         _v2_rows(database) if database.has_v2_rows else None,

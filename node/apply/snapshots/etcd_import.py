@@ -15,6 +15,7 @@ from kvorum.base.etcd_files.contents import (
     CATALOG_CREATED,
     CATALOG_ENTRY,
     CATALOG_ORIGIN,
+    CATALOG_RELEASED,
     CATALOG_SETTINGS,
     V2_BUCKET,
     Buckets,
@@ -25,7 +26,7 @@ from kvorum.base.etcd_files.layout import FINISHED, SCHEDULED
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.protocol.bumps import DEFAULT_BUMP, bumped
 from kvorum.base.protocol.restored import awaiting_promotion
-from kvorum.node.apply.machine import catalog, origin, settings
+from kvorum.node.apply.machine import catalog, origin, released, settings
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
@@ -36,6 +37,7 @@ from kvorum.node.apply.mvcc.database import (
     IDENTITIES_FORMAT,
     KEYSPACES_FORMAT,
     POINTERS_FORMAT,
+    RELEASED_NAMES_FORMAT,
     REVOKED_NAMES_FORMAT,
     SETTINGS_FORMAT,
     Cursor,
@@ -53,7 +55,7 @@ from kvorum.node.apply.mvcc.rows import (
 from kvorum.node.apply.snapshots.history_import import HistoryImport
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Identities, Origin, RestoreRecord
+from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Identities, Origin, ReleasedNames, RestoreRecord
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
 
 Row = tuple[bytes, bytes | None]
@@ -91,6 +93,7 @@ class EtcdImport:
         if not self._replica_cluster:
             restore_tree(self._file.rows(V2_BUCKET), database, bump_revision, self._min_revision)
         self._import_settings()
+        self._import_released_names()
         if record is not None:
             database.require_format(SETTINGS_FORMAT)
         self._import(bump_revision, [*extra_rows, *self._origin_rows(record)], cursor)
@@ -106,6 +109,18 @@ class EtcdImport:
         if row:
             self._database.require_format(SETTINGS_FORMAT)
             self._database.pending[settings.ROW] = row
+
+    def _import_released_names(self) -> None:
+        try:
+            stored = ReleasedNames.FromString(self._catalog.get(CATALOG_RELEASED, b""))
+        except DecodeError as error:
+            raise CorruptFile(f"the released names cannot be read: {error}") from None
+        if self._replica_cluster:
+            for item in stored.names:
+                item.is_copied = True
+        if stored.names:
+            self._database.require_format(RELEASED_NAMES_FORMAT)
+            self._database.pending.update(released.rows_of(stored))
 
     def _origin_rows(self, record: RestoreRecord | None) -> list[Row]:
         try:
