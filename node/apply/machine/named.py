@@ -24,6 +24,7 @@ from kvorum.node.apply.machine.context import ExecutionContext, Handlers
 from kvorum.node.apply.machine.identities import IdentityIndex
 from kvorum.node.apply.machine.keyspace_machine import USER_CHANGES, KeyspaceMachine
 from kvorum.node.apply.machine.parking import LoggedRequest
+from kvorum.node.apply.machine.released import ReleasedStore
 from kvorum.node.apply.mvcc.current import CachePool
 from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Cursor, Database
 from kvorum.node.apply.mvcc.steps import Reply
@@ -77,6 +78,7 @@ RECENT_CHANGES: Final = 250
 _ADDRESS_BYTES: Final = ADDRESS.size
 _KEEP_ALIVE: Final = int(Op.LEASE_KEEP_ALIVE)
 _ACTIVATING: Final = (ChangeRequest.PROMOTE, ChangeRequest.FORCE, ChangeRequest.FINISH_IMPORT)
+_MAY_SERVE: Final = (catalog.ACTIVE, catalog.FROZEN, catalog.REPLICA)
 _GROWS_USERS: Final = frozenset(USER_CHANGES[op] for op in ops.having(ops.GROWS_USERS))
 
 
@@ -138,6 +140,7 @@ class NamedKeyspace(KeyspaceMachine):
         action = ChangeRequest.FromString(body).action
         if action in _ACTIVATING and any(copy is not self for copy in self._owner.serving_copies(self.name)):
             raise ApiError(errors.KEYSPACE_EXISTS)
+        before = self.replica.entry
         reply = self.replica.change_entry(body)
         if action == ChangeRequest.DELETE:
             self._delete()
@@ -147,6 +150,8 @@ class NamedKeyspace(KeyspaceMachine):
             if (self.quota_bytes or inf) > quota_before:  # the operator may lack a login in the keyspace
                 self._disarm_no_space()
             self._notify_access_change()
+        if action in (ChangeRequest.UPDATE, ChangeRequest.DELETE):
+            self._owner.release_lost_names(before)
         return reply
 
     def _disarm_no_space(self) -> None:
@@ -244,6 +249,7 @@ class Keyspaces:
         self._digest = 0
         self._recent_changes: deque[tuple[int, str]] = deque(maxlen=RECENT_CHANGES)  # the digest before, and the name
         self.identities = IdentityIndex()
+        self.released = ReleasedStore(context, self._database)
         if self._database.format >= KEYSPACES_FORMAT:
             for keyspace_id in stored_ids(self._database):
                 self._add(NamedKeyspace(self, keyspace_id))
@@ -374,6 +380,9 @@ class Keyspaces:
         if request.HasField("known_identities") and request.known_identities != users.identities_digest:
             response.identities.CopyFrom(users.identities)
             response.identities_digest = users.identities_digest
+        response.released_digest = self.released.list.digest
+        if request.HasField("released_after"):
+            response.released.CopyFrom(self.released.list.page_after(request.released_after))
         if not request.HasField("known_digest") or request.known_digest != self._digest:
             if request.changes_only and request.HasField("known_digest") and not request.names:
                 response.changed_names.extend(self._names_changed_since(request.known_digest))
@@ -417,6 +426,19 @@ class Keyspaces:
         return (
             copy for copy in self._by_name.get(name, ()) if copy.replica.entry.state in (catalog.ACTIVE, catalog.FROZEN)
         )
+
+    def release_lost_names(self, before: CatalogEntry) -> None:
+        """Releases the common names that a copy had before its update or deletion, unless another copy succeeds it.
+
+        An unfinished import has never had clients, and a tombstone's names were released when it replaced the data.
+        """
+        if before.state == catalog.IMPORTING or is_tombstone(before):
+            return
+        entries = (copy.replica.entry for copy in self._by_name.get(before.name, ()))
+        successors = [entry for entry in entries if entry.id == before.id or entry.state in _MAY_SERVE]
+        kept = {name for entry in successors for name in entry.settings.common_names}
+        lost = [name for name in before.settings.common_names if name not in kept]
+        self.released.release(lost, before.name, is_replica=before.state == catalog.REPLICA)
 
     def check_replaceable(self, name: str, keyspace_id: int) -> NamedKeyspace:
         """The active copy that a restore replaces. Raises ApiError."""
