@@ -372,6 +372,7 @@ class Core:
         for known in self.upstream.endpoints.all:
             if known.address == parsed.address and parsed.secure in (None, known.secure):
                 return known
+        self._settings.check_target(parsed)
         return parsed
 
     def should_fail_over(self, code: int, text: str) -> bool:

@@ -47,6 +47,7 @@ class Worker:
         self._scenario = scenario
         # A worker that --processes has forked inherits the master's --host, which the web UI may change later.
         self._own_host: str | None = self._options.host if "--worker" in sys.argv else None
+        self._initial_host: str | None = self._options.host
         self._clock = SharedClock(time.perf_counter)
         self._samples = 0
         self._clock_ready = Event()
@@ -89,10 +90,17 @@ class Worker:
         """Returns the cluster of this worker's own --host, or else the master's.
 
         The master's endpoints come with its keyspace. In another keyspace, this worker's keys would never be deleted.
+        Raises CommandFailed if the master names other endpoints for this worker's password, since anybody may pose as
+        the master.
         """
-        if self._own_host:
-            return Target(self._own_host)
-        return Target(self._environment.host, self._options.run_keyspace)
+        own = Target(self._initial_host)
+        masters = Target(self._environment.host, self._options.run_keyspace)
+        is_known = set(masters.host.split(",")) <= set(own.host.split(","))
+        if self._own_host and (own.keyspace or not is_known):
+            return own
+        if own.has_secret and not is_known:
+            raise CommandFailed("it has a password or token, so it needs its own --endpoints")
+        return masters
 
     def interrupt(self) -> None:
         """Asks the master to end the run, and waits for that. Locust would move the users of a worker that left

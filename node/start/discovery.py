@@ -35,7 +35,7 @@ def discover(config: Config, log: Logger, *, should_register: bool = True) -> Me
         from kvorum.base.net.srv import srv_records
         from kvorum.node.start import discovery_srv
 
-        return discovery_srv.discover(
+        members = discovery_srv.discover(
             config.name if should_register else None,
             config.discovery_srv,
             config.discovery_srv_name,
@@ -44,3 +44,6 @@ def discover(config: Config, log: Logger, *, should_register: bool = True) -> Me
             Resolver(log, timeout_s=0.0),
             log,
         )
+        if config.peer_tls.trusted_ca_file and all(url.is_secure for url in config.listen_peer_urls):
+            discovery_srv.reject_plain_peers(members)
+        return members

@@ -4,7 +4,7 @@
 each member uses its own name and numbers the others. Member IDs do not depend on names.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from kvorum.base.net.resolver import Resolve, ResolveFailed
 from kvorum.base.net.urls import Url, quote
@@ -51,6 +51,17 @@ def discover(
             f"error setting up initial cluster: cannot find local etcd member {quote(name)} in SRV records"
         )
     return members
+
+
+def reject_plain_peers(members: Mapping[str, Sequence[Url]]) -> None:
+    """For a member that requires peer mTLS, which a forged record must not get around. Raises StartFailed."""
+    for urls in members.values():
+        for url in urls:
+            if not url.is_secure:
+                raise StartFailed(
+                    f"DNS lists the peer {url}, which has no TLS although this member requires peer certificates: "
+                    "delete that SRV record, or list the members in --initial-cluster"
+                )
 
 
 def _entries_from_srv(

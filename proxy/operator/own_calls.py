@@ -155,6 +155,9 @@ def warn_unless_login_error(logger: Logger, message: str, error: EtcdError) -> N
 async def sync_endpoints(core: OwnCore, interval_s: float, logger: Logger) -> None:
     """Keeps replacing the endpoints with the members' client URLs. An error or an empty list changes nothing."""
     upstream = core.upstream
+    # The member list must not turn TLS off, because the proxy forwards passwords.
+    has_tls_flags = upstream.dial_options.tls is not None
+    allows_plain = any(not (has_tls_flags if item.secure is None else item.secure) for item in upstream.endpoints.all)
 
     def replace(endpoints: Sequence[Endpoint]) -> None:
         if set(endpoints) != set(upstream.endpoints.all):
@@ -165,7 +168,8 @@ async def sync_endpoints(core: OwnCore, interval_s: float, logger: Logger) -> No
         response = await core.call(api.MEMBER_LIST, MemberListRequest(linearizable=True), timeout=max(1.0, interval_s))
         # An endpoint without a scheme stays: replacing it with its URL would interrupt all watches.
         known = {item.address: item for item in upstream.endpoints.all if item.secure is None}
-        if endpoints := [known.get(item.address, item) for item in endpoints_of(response.members)]:
+        listed = [known.get(item.address, item) for item in endpoints_of(response.members)]
+        if endpoints := [item for item in listed if item.secure is not False or allows_plain]:
             upstream.search.merge_with_standby(endpoints, replace)
 
     await asyncio.sleep(interval_s)

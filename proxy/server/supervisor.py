@@ -32,7 +32,6 @@ from kvorum.base.runtime.socket_dir import SocketDir, make_socket_dir, safe_temp
 from kvorum.base.runtime.spawn import STOP_SIGNALS, ChildProcess
 from kvorum.base.runtime.systemd import notify_ready, notify_stopping
 from kvorum.base.telemetry.log import Level, Logger, LogSettings
-from kvorum.base.telemetry.streams import standard_stream
 from kvorum.base.wire.tls import UnusableFile
 from kvorum.proxy.server import listeners
 from kvorum.proxy.server.listeners import BoundSocket
@@ -76,15 +75,9 @@ def serve(config: ProxyConfig, logger: Logger) -> int:
 def _serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logger) -> int:
     if config.audit is not None:
         config.audit.check_writable()
-        if config.audit.rotation is not None and standard_stream(config.audit.path) is not None:
-            logger.warn("--enable-log-rotation has no effect: the audit log is not a file", path=config.audit.path)
     config = with_discovered_endpoints(config, logger)
     if config.auto_tls:
         _provide_certificate(config, logger)
-    if (tls := config.listen_tls) is not None and tls.crl_file and not tls.trusted_ca_file:
-        logger.warn("the CRL has no effect: client certificates are not required", crl_file=tls.crl_file)
-    if config.serve_keyspaces and not config.requires_client_cert:
-        logger.warn("common names and revoked certificates have no effect: client certificates are not required")
     raise_fd_limit()
     config = replace(config, memory_limit_bytes=config.memory_plan.activate(config.memory_limit_bytes, logger))
     sockets = listeners.bind_clients(config.listen_addr, config.workers)
@@ -124,7 +117,12 @@ def with_discovered_endpoints(config: ProxyConfig, logger: Logger) -> ProxyConfi
     from kvorum.base.upstream.discovery import discover_endpoints
 
     endpoints = discover_endpoints(
-        config.discovery_srv, config.discovery_srv_name, config.insecure_discovery, srv_records, logger
+        config.discovery_srv,
+        config.discovery_srv_name,
+        config.insecure_discovery,
+        srv_records,
+        logger,
+        has_own_ca=bool(config.upstream_tls.ca_file),
     )
     return replace(config, endpoints=endpoints)
 

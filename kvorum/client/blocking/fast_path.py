@@ -141,7 +141,9 @@ class FastPathCore:
         pool: ConnectionPool | None = self.pool
         fields = credentials.fields_for(path, request)
         if endpoint is not None:
-            pool, fields = self.pool.pool_for(parse_endpoint(endpoint)), credentials.leaderless_fields
+            target = parse_endpoint(endpoint)
+            self._settings.check_target(target)
+            pool, fields = self.pool.pool_for(target), credentials.leaderless_fields
         if pool is None:
             return None
         result = pool.call(path, request.SerializeToString(), fields, timeout_s, idempotent=idempotent)

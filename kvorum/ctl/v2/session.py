@@ -110,7 +110,8 @@ class Session:
             from kvorum.ctl.session import discover_endpoints
 
             insecure = str(self._setting("insecure-discovery")).lower() not in ("", "0", "f", "false")
-            if srv_urls := discover_endpoints(domain, self._setting("discovery-srv-name"), insecure):
+            suffix = self._setting("discovery-srv-name")
+            if srv_urls := discover_endpoints(domain, suffix, insecure, allows_other_domains=True):
                 return srv_urls, "" if insecure else domain
         urls = self._setting(*_ENDPOINT_FLAGS) or ("" if domain else DEFAULT_ENDPOINTS)
         return tuple(url.strip() for url in urls.split(",") if url.strip()), ""
@@ -129,6 +130,8 @@ class Session:
                 # A discovery service has keys but no members. If the cause persists, the command's request reports it.
                 self._trace(f"keeping the given endpoints: {error}")
             else:
+                if self.client_settings.user and all(item.secure for item in client.endpoints):
+                    advertised = [item for item in advertised if item.secure]  # The password needs TLS there too.
                 # A write is not repeated, so it should go to the member that has just responded.
                 responded = client.endpoints[0].address
                 client.endpoints = sorted(advertised, key=lambda item: item.address != responded) or client.endpoints

@@ -186,6 +186,23 @@ def test_remote_worker_uses_the_keyspace_of_the_master(endpoints, kvorum_server,
 
 
 @pytest.mark.full
+def test_worker_sends_its_password_to_no_endpoint_that_only_the_master_names(endpoints, tmp_path):
+    with contextlib.ExitStack() as stack:
+        port = Port()
+        stack.callback(port.release)
+        options = ("--master", "--master-bind-host=127.0.0.1", f"--master-bind-port={port.number}")
+        master = stack.enter_context(
+            running(tmp_path / "master", "mixed_kv", endpoints, *options, until={"failures": 1})
+        )
+        stack.enter_context(
+            running(tmp_path / "worker", "mixed_kv", "--worker", "--user=a:b", f"--master-port={port.number}")
+        )
+        master.expect_status(1)
+    assert "needs its own --endpoints" in master.errors
+    assert not master.rows.keys() & {"Range", "Put", "Login"}
+
+
+@pytest.mark.full
 def test_saturated_generator_is_reported_and_exceeded_p99_fails_the_run(endpoints, tmp_path):
     with running(tmp_path, "mixed_kv", endpoints, "--max-p99=1ms", until={"Range": 20}, faults=["burn_cpu"]) as test:
         test.expect_status(1)
@@ -343,7 +360,7 @@ def test_remote_worker_uses_its_own_credentials_and_the_password_appears_nowhere
         stack.callback(port.release)
         login = f"--user=load:{PASSWORD}"
         master_options = ("--master", "--master-bind-host=127.0.0.1", f"--master-bind-port={port.number}")
-        worker_options = (*(flag for flag in flags if "endpoints" not in flag), f"--master-port={port.number}")
+        worker_options = (*flags, f"--master-port={port.number}")
         master = stack.enter_context(
             running(
                 tmp_path / "master",

@@ -73,3 +73,10 @@ def test_member_list_endpoints_skip_learners_unstarted_members_and_bad_urls() ->
         Endpoint("a:2379", True),
         Endpoint("unix:/run/member", False),
     )
+
+
+def test_target_outside_the_domain_needs_the_operators_ca() -> None:
+    zone = Zone({"_etcd-client-ssl._tcp.example.com": [SrvRecord("notexample.com.", 1, 0, 0)]})
+    assert discover_endpoints("example.com", "", False, zone, LOG, has_own_ca=True)
+    with pytest.raises(StartFailed, match="no available endpoints"):
+        discover_endpoints("example.com", "", False, zone, LOG)
