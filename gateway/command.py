@@ -11,7 +11,7 @@ from kvorum.base.cli.flags import STRINGS, Flag, ParsedFlags, duration, switch, 
 from kvorum.base.cli.redaction import REDACTED
 from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flags
 from kvorum.base.runtime import requirements
-from kvorum.base.runtime.exit import StartFailed, exit_by_signal, failure_code, is_permanent
+from kvorum.base.runtime.exit import PermanentFailure, StartFailed, exit_by_signal, failure_code, is_permanent
 from kvorum.base.runtime.pinned_code import pin_code
 from kvorum.base.telemetry.log import Logger, LogSettings
 from kvorum.gateway.config import DEFAULT_RETRY_DELAY_S, GatewayConfig
@@ -52,6 +52,23 @@ def read_config(flags: ParsedFlags) -> GatewayConfig:
     )
 
 
+def check_ca_file(config: GatewayConfig) -> None:
+    """Raises StartFailed if the file would verify nothing. Its name suggests mTLS, which a gateway cannot require."""
+    if config.trusted_ca_file and (config.insecure_discovery or not config.discovery_srv):
+        raise PermanentFailure(
+            "--trusted-ca-file verifies only the endpoints of --discovery-srv, without --insecure-discovery: "
+            "remove it. TLS passes through the gateway, so members and proxies verify its clients"
+        )
+
+
+def warn_of_settings(flags: ParsedFlags, log: Logger) -> None:
+    """The installer shows these warnings too."""
+    if flags.arguments:  # such as a setting without its dashes, whose value may be a secret
+        log.warn("arguments without a flag are ignored", count=len(flags.arguments))
+    for setting in empty_security_flags(flags):
+        log.warn(EMPTY_SETTING, setting=setting)
+
+
 def start(call: Invocation) -> int:
     from kvorum.gateway.process import run
 
@@ -59,11 +76,9 @@ def start(call: Invocation) -> int:
     config = read_config(flags)
     log = Logger.open(LogSettings())
     log.info("Running: ", args=[REDACTED if argument in flags.arguments else argument for argument in sys.argv])
-    if flags.arguments:  # such as a setting without its dashes, whose value may be a secret
-        log.warn("arguments without a flag are ignored", count=len(flags.arguments))
-    for setting in empty_security_flags(flags):
-        log.warn(EMPTY_SETTING, setting=setting)
+    warn_of_settings(flags, log)
     try:
+        check_ca_file(config)
         signal_number = run(config, os.environ, log)
     except StartFailed as error:
         sys.stderr.write(f"{error}\n")

@@ -133,7 +133,7 @@ def _run_member(
     config: Config, environ: Mapping[str, str], log: Logger, supervisor: Callable[..., Supervisor]
 ) -> ExitStatus:
     check_packages(config)
-    _warn_if_slow_crc32c(log)
+    warn_if_slow_crc32c(log)
     last_run: ExitStatus | None = None
     while last_run is None or (last_run.must_rejoin and last_run.signal is None):
         if last_run is not None and config.join is None:  # the flag was meant for the data that the member started with
@@ -232,7 +232,7 @@ def check_packages(config: Config) -> None:
         raise PermanentFailure(f"--enable-distributed-tracing needs OpenTelemetry: {advice}")
 
 
-def _warn_if_slow_crc32c(log: Logger) -> None:
+def warn_if_slow_crc32c(log: Logger) -> None:
     import google_crc32c  # here, so that --help and invalid flags need no server package
 
     if google_crc32c.implementation != "c":

@@ -169,6 +169,7 @@ class V2Proxy(NamedTuple):
     read_timeout_s: float | None
     tls: PeerTls | None
     """For connections to the members' client URLs; None means the peer settings."""
+    as_cert_user: bool = False
 
 
 @dataclass(frozen=True, slots=True)

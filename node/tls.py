@@ -22,7 +22,6 @@ def server_context(tls: ListenerTls) -> ssl.SSLContext:
         Path(tls.cert_file),
         Path(tls.key_file),
         client_ca=Path(tls.trusted_ca_file) if tls.trusted_ca_file else None,
-        client_auth=requires_certificates(tls),
         ciphers=":".join(tls.cipher_suites) or None,
         versions=(tls.min_version, tls.max_version),
         guard=_guard(tls),
@@ -55,12 +54,8 @@ def reloading_client_context(tls: PeerTls, log: Logger) -> ssl.SSLContext:
 
 
 def requires_certificates(tls: ListenerTls) -> bool:
-    """Whether client certificates are required; a CN or host name allow-list implies that.
-
-    Self-signed peer certificates cannot be verified, so with auto TLS only an allow-list counts.
-    """
-    is_verifiable = not (isinstance(tls, PeerTls) and tls.auto)
-    return (is_verifiable and tls.requires_client_cert) or bool(tls.allowed_cns or tls.allowed_hostnames)
+    """Whether client certificates are required. Every setting that concerns them needs the CA file."""
+    return bool(tls.trusted_ca_file)
 
 
 def prepare(config: Config, log: Logger) -> None:
@@ -76,14 +71,14 @@ def prepare(config: Config, log: Logger) -> None:
         if config.auto_tls:
             urls = (*config.listen_client_urls, *config.listen_client_http_urls, *config.listen_metrics_urls)
             _ensure_certificate(clients, urls, years, log)
-        _check_listener(clients, log)
+        _check_listener(clients)
         if not config.auto_tls:
             warn_if_unusable(log, SERVER, clients.cert_file, clients.key_file, clients.trusted_ca_file)
     if peers.auto:
         _ensure_certificate(peers, config.listen_peer_urls, years, log)
     check_readable(peers.cert_file, peers.key_file, peers.client_cert_file, peers.client_key_file)
     if peers.cert_file:
-        _check_listener(peers, log)
+        _check_listener(peers)
     if peers.client_cert_file or peers.trusted_ca_file:
         client_context(peers)
     if not peers.auto:
@@ -109,11 +104,9 @@ def _ensure_certificate(tls: ListenerTls, urls: Sequence[Url], years: int, log: 
         raise UnusableFile(str(error)) from None
 
 
-def _check_listener(tls: ListenerTls, log: Logger) -> None:
+def _check_listener(tls: ListenerTls) -> None:
     check_readable(tls.cert_file, tls.key_file, tls.trusted_ca_file, tls.crl_file)
     server_context(tls)
-    if tls.crl_file and not requires_certificates(tls):
-        log.warn("the CRL has no effect: client certificates are not required", crl_file=tls.crl_file)
 
 
 def _guard(tls: ListenerTls) -> PeerPolicy:

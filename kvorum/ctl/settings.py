@@ -115,6 +115,16 @@ def tls_of(parsed: ParsedFlags) -> Tls | None:
     return Tls(parsed["cacert"], parsed["cert"], parsed["key"], not parsed["insecure-skip-tls-verify"])
 
 
+def reject_unused_tls(parsed: ParsedFlags, endpoints_flag: str = "endpoints", prefix: str = "") -> None:
+    """For a service, which must not copy data in plain text beside TLS files. Other commands follow etcdctl."""
+    endpoints = [endpoint.strip() for endpoint in parsed[endpoints_flag]]
+    is_plain = bool(endpoints) and all(endpoint.startswith("http:") for endpoint in endpoints)
+    for name in (f"{prefix}cacert", f"{prefix}cert"):
+        if is_plain and parsed[name]:
+            text = f"--{name} has no effect on the http:// URLs of --{endpoints_flag}: use https://, or remove it"
+            raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
+
+
 def user_of(parsed: ParsedFlags) -> User | None:
     """The user to authenticate as. Prompts for a missing password."""
     return None if parsed["auth-jwt-token"] else parse_user(parsed["user"], parsed["password"], "Password: ")

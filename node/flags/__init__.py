@@ -111,10 +111,12 @@ def _read_settings(
     if path := given.get("config-file", environ.get("ETCD_CONFIG_FILE", "")):
         log_records.append(info("loading server configuration from file", path=path))
         from kvorum.node.flags.config_file import read_config_file  # lazy: the YAML parser is slow to import
+        from kvorum.node.flags.dropped import check_dropped
 
         empty: dict[str, str] = {}
         flags, new_records = read_config_file(str(path), read_file, empty.__setitem__)
         log_records += new_records
+        log_records += check_dropped(given, environ, flags, str(path))
         return flags, empty
     from_environment, new_records = read_environment(environ, given)
     log_records += new_records

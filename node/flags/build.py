@@ -1,11 +1,12 @@
 """Builds the member's validated Config from parsed flag values."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Final, cast
 
 from kvorum.base.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, parse_duration_ns, seconds_or_infinity
-from kvorum.base.net.ciphers import openssl_ciphers
+from kvorum.base.net.ciphers import min_tls_version, openssl_ciphers
+from kvorum.base.net.origins import read_hosts, read_origins
 from kvorum.base.net.urls import Url, ip_text, parse_urls, quote
 from kvorum.base.protocol.cluster_settings import DEFAULT_QUOTA_BYTES
 from kvorum.base.runtime.exit import StartFailed
@@ -32,6 +33,7 @@ from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
 from kvorum.node.flags.join import listed_peer_urls, with_secret_files
 from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
+from kvorum.node.flags.protections import CLIENT, PEER, check_protections
 from kvorum.node.flags.startup_log import DeferredLog, info, warning
 from kvorum.node.flags.table import SETTINGS, Support
 from kvorum.node.flags.v2 import check_v2, v2_discovery, v2_proxy, v2_warnings
@@ -152,6 +154,7 @@ def build_config(
         cert_file, key_file = f"{data_dir}/fixtures/client/cert.pem", f"{data_dir}/fixtures/client/key.pem"
     secure = any(url.is_secure for url in (*clients, *http_only, *metrics))
     _check_client_authentication(values, clients, is_secure=secure)
+    check_protections(values)
     client_tls = _build_client_tls(values, cert_file, key_file, ciphers)
     gates = values.gates()
     initial_cluster = values.text("initial-cluster")
@@ -213,8 +216,8 @@ def build_config(
         peer_tls=peer_tls,
         auto_tls=auto_tls,
         self_signed_cert_validity_years=values.number("self-signed-cert-validity"),
-        cors=frozenset(values.texts("cors")),
-        host_whitelist=frozenset(values.texts("host-whitelist")),
+        cors=_read_list(read_origins, values.texts("cors")),
+        host_whitelist=_read_list(read_hosts, values.texts("host-whitelist")),
         enable_grpc_gateway=values.switch("enable-grpc-gateway"),
         enable_console=values.switch("enable-console"),
         enable_pprof=values.switch("enable-pprof"),
@@ -252,6 +255,21 @@ def _read_ciphers(values: FlagValues) -> tuple[str, ...]:
         return openssl_ciphers(values.texts("cipher-suites"))
     except ValueError as error:
         raise StartFailed(str(error)) from None
+
+
+def _min_tls_version(values: FlagValues) -> TlsVersion:
+    versions = values.text("tls-min-version"), values.text("tls-max-version")
+    try:
+        return TlsVersion(min_tls_version(values.texts("cipher-suites"), *versions))
+    except ValueError as error:
+        raise CheckFailed(str(error)) from None
+
+
+def _read_list(read: Callable[[Iterable[str]], frozenset[str]], entries: Iterable[str]) -> frozenset[str]:
+    try:
+        return read(entries)
+    except ValueError as error:
+        raise CheckFailed(str(error)) from None
 
 
 def _has_retention_flag(values: FlagValues) -> bool:
@@ -320,7 +338,7 @@ def _build_client_tls(values: FlagValues, cert_file: str, key_file: str, ciphers
         client_cert_auth=values.switch("client-cert-auth"),
         allowed_cns=values.texts("client-cert-allowed-cn"),
         allowed_hostnames=values.texts("client-cert-allowed-hostname"),
-        min_version=TlsVersion(values.text("tls-min-version") or TlsVersion.TLS12),
+        min_version=_min_tls_version(values),
         max_version=TlsVersion(max_version) if max_version else None,
         cipher_suites=ciphers,
     )
@@ -387,7 +405,7 @@ def _build_peer_tls(values: FlagValues, data_dir: str, ciphers: tuple[str, ...])
         allowed_hostnames=hostnames,
         skip_client_san_verification=values.switch("peer-skip-client-san-verification"),
         auto=auto,
-        min_version=TlsVersion(values.text("tls-min-version") or TlsVersion.TLS12),
+        min_version=_min_tls_version(values),
         max_version=TlsVersion(max_version) if max_version else None,
         cipher_suites=ciphers,
     )
@@ -523,8 +541,6 @@ def _auto_tls_warnings(values: FlagValues, config: Config) -> list[DeferredLog]:
     peer_tls = config.peer_tls
     if values.switch("peer-auto-tls") and not peer_tls.auto:
         log_records.append(warning("ignoring peer auto TLS since certs given"))
-    elif peer_tls.auto and values.switch("peer-client-cert-auth"):
-        log_records.append(warning("peer certificates are not verified with --peer-auto-tls"))
     return log_records
 
 
@@ -532,15 +548,11 @@ def _plaintext_warnings(values: FlagValues, config: Config, tls_file: str) -> li
     """Warns of each listener without TLS for which TLS settings were given."""
     log_records = []
     clients = (*config.listen_client_urls, *config.listen_client_http_urls)
-    for field, urls, file, prefix, switch in (
-        ("client_url", clients, tls_file, "client", "client-cert-auth"),
-        ("peer_url", config.listen_peer_urls, config.peer_tls.cert_file, "peer", "peer-client-cert-auth"),
+    for field, urls, file, port in (
+        ("client_url", clients, tls_file, CLIENT),
+        ("peer_url", config.listen_peer_urls, config.peer_tls.cert_file, PEER),
     ):
-        requires_certificate = (
-            values.switch(switch)
-            or bool(values.text(f"{prefix}-crl-file"))
-            or any(values.texts(f"{prefix}-cert-allowed-{names}") for names in ("cn", "hostname"))
-        )
+        requires_certificate = any(map(values.explicit.get, port.verification))
         for url in urls:
             if file and not url.is_secure:
                 log_records.append(warning(WITHOUT_TLS_WARNING, **{field: str(url)}))

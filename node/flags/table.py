@@ -242,6 +242,13 @@ PROXY: Final = (
         "Run a v2 proxy instead of a member: on forwards all HTTP requests to the cluster, readonly only GET.",
         choices=("off", "on", "readonly"),
     ),
+    Flag(
+        "proxy-as-cert-user",
+        B,
+        "false",
+        "Let the v2 proxy's clients without a password act as the user that the proxy's certificate names (kvorum "
+        "only).",
+    ),
     Flag("proxy-failure-wait", U, "5000", "Milliseconds for which the v2 proxy skips a member that failed."),
     Flag("proxy-refresh-interval", U, "30000", "Milliseconds between the v2 proxy's reads of the member list."),
     Flag("proxy-dial-timeout", U, "1000", "Milliseconds for the v2 proxy to connect to a member; 0 is unlimited."),
@@ -257,7 +264,7 @@ PROXY: Final = (
 SECURITY: Final = (
     Flag("cert-file", S, "", "TLS server certificate file for client connections (PEM)."),
     Flag("key-file", S, "", "Private key file for --cert-file (PEM)."),
-    Flag("client-cert-auth", B, "false", "Require a client certificate signed by a trusted CA (mTLS)."),
+    Flag("client-cert-auth", B, "false", "Require a client certificate from a CA in --trusted-ca-file (mTLS)."),
     Flag("trusted-ca-file", S, "", "CA bundle for client certificates (PEM). Setting it enforces mTLS."),
     Flag("auto-tls", B, "false", "Generate a self-signed TLS certificate for client connections."),
     Flag("self-signed-cert-validity", U, "1", "Lifetime of generated self-signed certificates, in years."),
@@ -268,7 +275,12 @@ SECURITY: Final = (
     Flag("cipher-suites", LIST, "", "Allowed TLS 1.2 cipher suites, by IANA name. If empty, library defaults."),
     Flag("tls-min-version", S, "TLS1.2", "Lowest accepted TLS version: TLS1.2 or TLS1.3."),
     Flag("tls-max-version", S, "", "Highest accepted TLS version: TLS1.2 or TLS1.3. If empty, no limit."),
-    Flag("cors", LIST, "", "Other origins whose web pages may call the HTTP APIs (CORS); * allows all."),
+    Flag(
+        "cors",
+        LIST,
+        "",
+        "Other origins, as SCHEME://HOST[:PORT], whose web pages may call the HTTP APIs (CORS); * allows all.",
+    ),
     Flag(
         "host-whitelist",
         LIST,
@@ -280,7 +292,7 @@ SECURITY: Final = (
     Flag("peer-key-file", S, "", "Private key file for --peer-cert-file (PEM)."),
     Flag("peer-client-cert-file", S, "", "Separate TLS certificate file for outgoing peer connections (PEM)."),
     Flag("peer-client-key-file", S, "", "Private key file for --peer-client-cert-file (PEM)."),
-    Flag("peer-client-cert-auth", B, "false", "Require a peer certificate signed by a trusted CA (peer mTLS)."),
+    Flag("peer-client-cert-auth", B, "false", "Require a peer certificate from a CA in --peer-trusted-ca-file (mTLS)."),
     Flag("peer-trusted-ca-file", S, "", "CA bundle that verifies peer certificates (PEM)."),
     Flag("peer-auto-tls", B, "false", "Generate a self-signed TLS certificate for peer connections."),
     Flag("peer-crl-file", S, "", "Certificate revocation list (CRL) file; rejects revoked peer certificates."),
@@ -426,7 +438,13 @@ UNSAFE: Final = (
 )
 
 START: Final = (
-    Flag("config-file", S, "", "YAML configuration file. Other flags and environment variables are ignored."),
+    Flag(
+        "config-file",
+        S,
+        "",
+        "YAML configuration file. Other flags and environment variables are ignored; the start fails if one of them "
+        "requests a protection that the file lacks.",
+    ),
     Flag("version", B, "false", "Print version information and exit."),
 )
 

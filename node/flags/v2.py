@@ -89,6 +89,7 @@ def v2_proxy(values: FlagValues, clients: ListenerTls, peers: PeerTls, auto_tls:
         write_timeout_s=timeout_s("proxy-write-timeout"),
         read_timeout_s=timeout_s("proxy-read-timeout"),
         tls=_upstream_tls(values, clients, peers, auto_tls),
+        as_cert_user=values.switch("proxy-as-cert-user"),
     )
 
 

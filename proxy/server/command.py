@@ -25,7 +25,8 @@ from kvorum.base.cli.flags import (
 )
 from kvorum.base.cli.security_settings import EMPTY_SETTING, empty_security_flags
 from kvorum.base.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S, seconds_or_infinity
-from kvorum.base.net.ciphers import openssl_ciphers
+from kvorum.base.net.ciphers import min_tls_version, openssl_ciphers
+from kvorum.base.net.origins import read_hosts, read_origins
 from kvorum.base.net.urls import parse_host_port
 from kvorum.base.quoting import quoted
 from kvorum.base.runtime import requirements
@@ -34,6 +35,7 @@ from kvorum.base.runtime.memory import FLAG_HELP, proxy_plan
 from kvorum.base.runtime.pinned_code import pin_code
 from kvorum.base.telemetry.log import Level, Logger, LogSettings
 from kvorum.base.telemetry.rotation_settings import read_rotation, unknown_settings
+from kvorum.base.telemetry.streams import standard_stream
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.base.wire.http2.frames import UNLIMITED_STREAMS
 from kvorum.proxy.settings.config import (
@@ -84,7 +86,7 @@ FLAGS: Final = (
     duration("endpoints-auto-sync-interval", "Interval for updating the endpoints from the member list; 0 disables."),
     text("discovery-srv", "Domain for DNS SRV discovery of the members, instead of --endpoints."),
     text("discovery-srv-name", "Suffix of the service name for DNS SRV discovery."),
-    switch("insecure-discovery", "Also accept SRV records of members without TLS."),
+    switch("insecure-discovery", "Also accept SRV records without TLS or, without --cacert, outside the domain."),
     text("listen-addr", "Address to listen on for clients: host:port or unix://PATH.", DEFAULT_ADDRESS),
     number("workers", "Number of worker processes that share --listen-addr.", 1),
     text("memory-limit", FLAG_HELP),
@@ -137,7 +139,12 @@ FLAGS: Final = (
     switch("experimental-serializable-ordering", "Keep revisions of serializable reads monotonic across members."),
     text("experimental-leasing-prefix", "Metadata prefix for key leasing: the proxy serves reads of keys it owns."),
     switch("enable-console", "Serve the web console at /console and the JSON API that it uses.", True),
-    Flag("cors", STRINGS, (), "Other origins whose web pages may call the JSON API (CORS); * allows all."),
+    Flag(
+        "cors",
+        STRINGS,
+        (),
+        "Other origins, as SCHEME://HOST[:PORT], whose web pages may call the JSON API (CORS); * allows all.",
+    ),
     Flag(
         "host-whitelist",
         STRINGS,
@@ -170,32 +177,42 @@ def start(call: Invocation) -> int:
         from kvorum.proxy.settings.tls import warn_of_certificates
 
         logger = Logger.open(LogSettings(level=Level.DEBUG if config.debug else Level.INFO))
-        empty_variables = [name for name in (USER_VARIABLE, PASSWORD_VARIABLE) if os.environ.get(name) == ""]
-        for setting in (*empty_security_flags(flags), *empty_variables):
-            logger.warn(EMPTY_SETTING, setting=setting)
+        warn_of_settings(flags, config, logger)
         if flags["validate-only"]:
             if (namespaces := check_files(config)) is not None:
                 namespaces.log_warnings(logger)
             warn_of_certificates(config, logger)
             sys.stdout.write(f"{config.namespaces_file or 'the configuration'} is valid\n")
             return 0
-        if flags["enable-pprof"] and not config.enable_pprof:
-            logger.warn("--enable-pprof has no effect: profiles are served only at --metrics-addr")
-        if config.operator_user and not _makes_own_calls(flags):
-            logger.warn("--operator-user has no effect without tenants, endpoint sync or registration")
-        if config.has_auto_drain and not config.has_credentials:
-            logger.warn("--drain-period=auto has no effect without --credentials")
         return serve(config, logger)
     except StartFailed as error:
         sys.stderr.write(f"{error}\n")
         return EXIT_FAILED
 
 
+def warn_of_settings(flags: ParsedFlags, config: ProxyConfig, logger: Logger) -> None:
+    """Logs the settings that are empty or have no effect. The installer shows these warnings too."""
+    empty_variables = [name for name in (USER_VARIABLE, PASSWORD_VARIABLE) if os.environ.get(name) == ""]
+    for setting in (*empty_security_flags(flags), *empty_variables):
+        logger.warn(EMPTY_SETTING, setting=setting)
+    if flags["enable-pprof"] and not config.enable_pprof:
+        logger.warn("--enable-pprof has no effect: profiles are served only at --metrics-addr")
+    if config.operator_user and not _makes_own_calls(flags):
+        logger.warn("--operator-user has no effect without tenants, endpoint sync or registration")
+    if config.has_auto_drain and not config.has_credentials:
+        logger.warn("--drain-period=auto has no effect without --credentials")
+    audit = config.audit
+    if audit is not None and audit.rotation is not None and standard_stream(audit.path) is not None:
+        logger.warn("--enable-log-rotation has no effect: the audit log is not a file", path=audit.path)
+    if config.serve_keyspaces and not config.requires_client_cert:
+        logger.warn("common names and revoked certificates have no effect: client certificates are not required")
+
+
 def read_config(flags: ParsedFlags) -> ProxyConfig:
     """Convert flags to a configuration. Raises StartFailed."""
     try:
         return _config_of(flags)
-    except ValueError as error:  # from the parser of an endpoint, cipher suite, log rotation or memory limit
+    except ValueError as error:  # from the parser of an endpoint, cipher suite, origin, log rotation or memory limit
         raise StartFailed(str(error)) from None
 
 
@@ -255,8 +272,8 @@ def _config_of(flags: ParsedFlags) -> ProxyConfig:
         leasing_prefix=flags["experimental-leasing-prefix"],
         workers=flags["workers"],
         enable_console=flags["enable-console"],
-        cors=frozenset(strip_items(flags["cors"])),
-        host_whitelist=frozenset(strip_items(flags["host-whitelist"])),
+        cors=read_origins(flags["cors"]),
+        host_whitelist=read_hosts(flags["host-whitelist"]),
         enable_pprof=flags["enable-pprof"] and bool(flags["metrics-addr"]),
         log_calls=flags["experimental-enable-grpc-logging"],
         debug=flags["debug"],
@@ -394,6 +411,8 @@ def _listen_tls(flags: ParsedFlags, tenant_ca_file: str) -> ListenTls | None:
             for name in ("trusted-ca-file", "client-crl-file", "listen-cipher-suites"):
                 if suites if name == "listen-cipher-suites" else flags[name]:
                     raise StartFailed(f"--{name} needs --cert-file and --key-file")
+            if flags["tls-min-version"] == "TLS1.3":
+                raise StartFailed("--tls-min-version needs --cert-file and --key-file")
             return None
         cert_file = f"{flags['data-dir']}/fixtures/proxy/cert.pem"
         key_file = f"{flags['data-dir']}/fixtures/proxy/key.pem"
@@ -413,7 +432,7 @@ def _listen_tls(flags: ParsedFlags, tenant_ca_file: str) -> ListenTls | None:
         trusted_ca_file=flags["trusted-ca-file"],
         crl_file=flags["client-crl-file"],
         ciphers=openssl_ciphers(suites),
-        min_version=min_version or TLS_VERSIONS[0],
+        min_version=min_tls_version(suites, min_version, max_version),
         max_version=max_version,
         tenant_ca_file=tenant_ca_file,
         agent_ca_file=flags["agent-ca-file"],

@@ -145,6 +145,7 @@ def check_config(config: ProxyConfig) -> None:
     _check_transport(config)
     _check_namespace_flags(config)
     _check_keyspace_flags(config)
+    _check_protections(config)
     if (config.cors or config.host_whitelist) and not config.enable_console:
         raise StartFailed("--cors and --host-whitelist concern the JSON API, which --enable-console=false disables")
     _check_periods(config)
@@ -180,6 +181,19 @@ def _check_transport(config: ProxyConfig) -> None:
         )
     if config.auto_tls and config.self_signed_cert_validity_years == 0:
         raise StartFailed("selfSignedCertValidity is invalid,it should be greater than 0")
+
+
+def _check_protections(config: ProxyConfig) -> None:
+    """Rejects a protection that would not take effect."""
+    listen, upstream = config.listen_tls, config.upstream_tls
+    if listen is not None and listen.crl_file and not listen.trusted_ca_file:
+        raise StartFailed("--client-crl-file needs --trusted-ca-file, without which clients present no certificate")
+    if listen is None and config.metrics_addr is not None and config.metrics_addr.is_secure:
+        raise StartFailed("an https --metrics-addr needs --cert-file and --key-file")
+    is_plain = bool(config.endpoints) and all(endpoint.secure is False for endpoint in config.endpoints)
+    # The clusters of a namespaces file use these files too.
+    if is_plain and (upstream.ca_file or upstream.cert_file) and not config.namespaces_file:
+        raise StartFailed("--cacert and --cert have no effect on http:// endpoints: use https://, or remove them")
 
 
 def _check_namespace_flags(config: ProxyConfig) -> None:

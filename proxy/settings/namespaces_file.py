@@ -223,6 +223,9 @@ class _FileParser:
                 self._tls(fields["tls"], f"{location}.tls") if "tls" in fields else None,
                 self._account(fields.get("operator"), f"{location}.operator"),
             )
+            entry = clusters[name]
+            if entry.tls is not None and all(endpoint.secure is False for endpoint in entry.endpoints):
+                raise self._error(fields["tls"], f"{location}.tls", "has no effect on http:// endpoints")
         return tuple(clusters.values())
 
     def _endpoints(self, node: yaml.Node, location: str) -> tuple[Endpoint, ...]:

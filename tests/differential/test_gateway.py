@@ -380,10 +380,10 @@ def test_J28_options_on_any_path_returns_200_with_cors_headers(api: Side) -> Non
 
 def test_J29_cors_flag_allows_only_listed_origins(kind: Kind) -> None:
     with (
-        start_in_process({"cors": "http://one.example:80,http://two.example:80"}, kind) as server,
+        start_in_process({"cors": "http://one.example:81,http://two.example:81"}, kind) as server,
         Side(kind, server) as api,
     ):
-        for origin, allowed in (("http://two.example:80", "http://two.example:80"), ("http://three.example:80", None)):
+        for origin, allowed in (("http://two.example:81", "http://two.example:81"), ("http://three.example:81", None)):
             response = http_request(api, "/health", method="GET", headers={"Origin": origin})
             assert (response.status, response.headers["Access-Control-Allow-Origin"]) == (200, allowed)
 

@@ -215,7 +215,7 @@ def test_cluster_works_with_peer_tls_and_peer_auto_tls(
         "peer-trusted-ca-file": cert,
         "peer-client-cert-auth": "true",
     }
-    own = {"peer-auto-tls": "true", "peer-client-cert-auth": "true"}
+    own = {"peer-auto-tls": "true"}
     cluster = Cluster(Kind.KVORUM, tmp_path, 2, FAST_ELECTIONS | (own if is_auto else files))
     for member in cluster.members:
         initial_cluster = member.flags["initial-cluster"].replace("http:", "https:")

@@ -54,7 +54,7 @@ def metrics() -> Iterator[Port]:
 def member(
     ca: Authority, server_files: Files, revoked: Path, metrics: Port, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Server]:
-    """A member that requires client certificates, uses the system's CAs, and serves http and https on one port."""
+    """A member that requires client certificates, and serves http and https on one port."""
     server = Server(SUBJECT, tmp_path_factory.mktemp("member"))
     server.flags |= {
         "listen-client-urls": f"http://{server.address},https://{server.address}",
@@ -63,13 +63,12 @@ def member(
         "cert-file": str(server_files.certificate),
         "key-file": str(server_files.key),
         "client-cert-auth": "true",
+        "trusted-ca-file": str(ca.file),
         "client-crl-file": str(revoked),
         "client-cert-allowed-hostname": "client.example",
         "front-workers": "2",
     }
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("SSL_CERT_FILE", str(ca.file))  # the system's CAs
-        server.start()
+    server.start()
     yield server
     server.close()
 

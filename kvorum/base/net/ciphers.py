@@ -30,6 +30,18 @@ _OPENSSL_NAMES: Final = {
 _TLS13_SUITES: Final = frozenset(("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"))
 
 
+def min_tls_version(names: Sequence[str], min_version: str, max_version: str) -> str:
+    """Returns the lowest version that these suites and flags allow. Raises ValueError if they allow none.
+
+    OpenSSL needs some TLS 1.2 suite, so a list without one has to disable that version.
+    """
+    if not names or not _TLS13_SUITES.issuperset(names):
+        return min_version or "TLS1.2"
+    if max_version == "TLS1.2":
+        raise ValueError("the cipher suites are all for TLS1.3, which --tls-max-version disables")
+    return "TLS1.3"
+
+
 def openssl_ciphers(names: Sequence[str]) -> tuple[str, ...]:
     """OpenSSL's names for TLS 1.2 cipher suites. TLS 1.3 suites are always enabled and are omitted.
 

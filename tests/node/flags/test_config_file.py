@@ -32,6 +32,8 @@ NOT_IN_THE_FILE = {
     "client-crl-file",
     "peer-crl-file",
     "enable-console",
+    "allow-v2-without-auth",
+    "proxy-as-cert-user",
 }
 """Flags that have no key in etcd's configuration file, or that etcd does not have."""
 
@@ -99,7 +101,7 @@ class TestFile:
             advertise-client-urls: http://f:1
             auto-compaction-retention: 5
             feature-gates: {TxnModeWriteWithSharedBuffer: true}
-            client-transport-security: {client-cert-auth: true, trusted-ca-file: ca.pem}
+            client-transport-security: {client-cert-auth: false}
             peer-transport-security:
         """
         read = config("--config-file=f.yml", files=from_file(text))
@@ -209,14 +211,15 @@ class TestEtcdConfigFormat:
     def test_allowed_cn_and_allowed_hostname_keys_are_parsed_and_exclusive(self) -> None:
         text = """
             peer-transport-security:
-              client-cert-auth: true
+              trusted-ca-file: ca
               allowed-cn: [a, 1.10, on]
         """
         assert read(text).peer_tls.allowed_cns == ("1.10", "a", "on")
-        assert read("peer-transport-security: {allowed-hostname: [h]}").peer_tls.allowed_hostnames == ("h",)
-        assert read("peer-transport-security: {cert-allowed-cn: a}").peer_tls.allowed_cns == ("a",)
+        peers = "peer-transport-security: {trusted-ca-file: ca, "
+        assert read(peers + "allowed-hostname: [h]}").peer_tls.allowed_hostnames == ("h",)
+        assert read(peers + "cert-allowed-cn: a}").peer_tls.allowed_cns == ("a",)
         clients = "listen-client-urls: https://127.0.0.1:1\nclient-transport-security: {cert-file: c, key-file: k, "
-        tls = read(clients + "allowed-cn: [a]}").client_tls
+        tls = read(clients + "trusted-ca-file: ca, allowed-cn: [a]}").client_tls
         assert tls is not None
         assert (tls.allowed_cns, tls.allowed_hostnames) == (("a",), ())
         both = 'AllowedCNs and AllowedHostnames are mutually exclusive (cns=["a"], hostnames=["h"])'
@@ -249,7 +252,8 @@ class TestEtcdConfigFormat:
         assert read(f"pre-vote: {text}").pre_vote == on
 
     def test_keys_are_case_insensitive(self) -> None:
-        text = "Name: a\nMax-Txn-Ops: 7\nPeer-Transport-Security: {Allowed-CN: [x]}\nSOCKET-OPTIONS: {Reuse-Port: true}"
+        text = "Name: a\nMax-Txn-Ops: 7\nSOCKET-OPTIONS: {Reuse-Port: true}\n"
+        text += "Peer-Transport-Security: {Allowed-CN: [x], Trusted-CA-File: ca}"
         settings = read(text)
         assert (settings.name, settings.max_txn_ops, settings.peer_tls.allowed_cns) == ("a", 7, ("x",))
         assert settings.socket_reuse_port
@@ -262,7 +266,7 @@ class TestEtcdConfigFormat:
 
     def test_yaml_merge_keys_are_supported(self) -> None:
         text = """
-            peer-transport-security: &tls {cert-file: c, key-file: k, client-cert-auth: true}
+            peer-transport-security: &tls {cert-file: c, key-file: k, client-cert-auth: true, trusted-ca-file: ca}
             client-transport-security: {<<: *tls, key-file: own}
             listen-client-urls: https://127.0.0.1:1
         """

@@ -249,7 +249,7 @@ ONE_VALUE = {
 }
 """Flags that have only one valid value, or are tested separately."""
 
-DISCOVERY_FLAGS = ("--discovery-endpoints=http://a:1", "--discovery-token=t")
+DISCOVERY_FLAGS = ("--discovery-endpoints=https://a:1", "--discovery-token=t")
 SECURE = (*CLIENTS, "--auto-tls")
 TRACED = "--enable-distributed-tracing"
 PAIR = ("x", "y")
@@ -289,10 +289,16 @@ TWO_VALUES: dict[str, tuple[str, ...]] = {
     "client-key-file": (*PAIR, "--client-cert-file=c", "--proxy=on"),
     "cert-file": (*PAIR, "--key-file=k", *CLIENTS),
     "key-file": (*PAIR, "--cert-file=c", *CLIENTS),
-    "client-cert-auth": ("true", "false", *SECURE),
+    "client-cert-auth": ("true", "false", *SECURE, "--trusted-ca-file=ca"),
+    "auto-tls": ("true", "false", "--proxy=on"),
     "trusted-ca-file": (*PAIR, *SECURE),
-    "client-crl-file": (*PAIR, *SECURE),
-    "client-cert-allowed-hostname": (*PAIR, *SECURE),
+    "client-crl-file": (*PAIR, *SECURE, "--trusted-ca-file=ca"),
+    "client-cert-allowed-hostname": (*PAIR, *SECURE, "--trusted-ca-file=ca"),
+    "peer-client-cert-auth": ("true", "false", "--peer-trusted-ca-file=ca"),
+    "peer-crl-file": (*PAIR, "--peer-trusted-ca-file=ca"),
+    "peer-cert-allowed-cn": (*PAIR, "--peer-trusted-ca-file=ca"),
+    "peer-cert-allowed-hostname": (*PAIR, "--peer-trusted-ca-file=ca"),
+    "cors": ("http://a", "http://b"),
     "cipher-suites": ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"),
     "tls-min-version": ("TLS1.2", "TLS1.3"),
     "tls-max-version": ("TLS1.2", "TLS1.3"),

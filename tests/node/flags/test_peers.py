@@ -43,7 +43,8 @@ class TestTls:
         assert tls.skip_client_san_verification
         assert tls.crl_file == "crl"
         assert (tls.min_version, tls.max_version) == (TlsVersion.TLS13, TlsVersion.TLS13)
-        assert config("--peer-cert-allowed-hostname=a,b").peer_tls.allowed_hostnames == ("a", "b")
+        tls = config("--peer-trusted-ca-file=ca", "--peer-cert-allowed-hostname=a,b").peer_tls
+        assert tls.allowed_hostnames == ("a", "b")
 
     def test_peer_certificate_is_default_peer_client_certificate(self) -> None:
         tls = config(*HTTPS, *FILES, "--cipher-suites=TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256").peer_tls
@@ -101,20 +102,12 @@ class TestTls:
     def test_incomplete_or_conflicting_peer_tls_flags_are_rejected(self, arguments: tuple[str, ...], text: str) -> None:
         assert error(*HTTPS, *arguments) == ("discovery failed", text)
 
-    def test_client_cert_checks_on_plaintext_listener_log_warning(self) -> None:
-        for flag in (
-            *("--peer-client-cert-auth", "--client-cert-auth"),
-            "--peer-cert-allowed-cn=a",
-            *("--peer-cert-allowed-hostname=a", "--client-cert-allowed-hostname=a"),
-            *("--peer-crl-file=a", "--client-crl-file=a"),
-        ):
-            assert warnings(flag)[-1].endswith("it accepts any client")
+    def test_peer_mtls_beside_a_plain_listener_logs_warning(self) -> None:
+        assert warnings(*FILES, "--peer-trusted-ca-file=ca")[-1].endswith("it accepts any client")
 
-    def test_peer_auto_tls_disables_peer_client_cert_auth(self) -> None:
-        arguments = (*HTTPS, "--peer-auto-tls", "--peer-client-cert-auth")
-        assert not requires_certificates(config(*arguments).peer_tls)
-        assert "peer certificates are not verified with --peer-auto-tls" in warnings(*arguments)
-        assert requires_certificates(config(*HTTPS, *FILES, "--peer-client-cert-auth").peer_tls)
+    def test_only_a_ca_file_makes_peers_present_certificates(self) -> None:
+        assert not requires_certificates(config(*HTTPS, "--peer-auto-tls").peer_tls)
+        assert requires_certificates(config(*HTTPS, *FILES, "--peer-trusted-ca-file=ca").peer_tls)
 
 
 def test_raft_log_election_and_membership_flags_set_config() -> None:

@@ -89,9 +89,9 @@ class TestFlagSemantics:
 
     def test_tls_files_with_http_url_log_warning(self) -> None:
         """S35."""
-        result = run("--cert-file=c", "--key-file=k")
+        urls = "--listen-client-urls=http://localhost:2379,https://localhost:2379"
+        result = run(*CLIENTS, urls, "--cert-file=c", "--key-file=k")
         assert isinstance(result, Start)
-        assert result.config.client_tls is None
         assert result.log_records[-1].fields == {"client_url": "http://localhost:2379"}
 
     def test_cipher_suites_are_converted_to_openssl_names(self) -> None:
@@ -100,16 +100,14 @@ class TestFlagSemantics:
         assert tls is not None
         assert tls.cipher_suites == ("ECDHE-RSA-AES128-GCM-SHA256",)
 
-    @pytest.mark.parametrize(
-        ("flag", "required"), [("--trusted-ca-file=ca", True), ("--client-cert-auth", True), ("--auto-tls", False)]
-    )
-    def test_trusted_ca_or_client_cert_auth_requires_client_certificate(self, flag: str, required: bool) -> None:
+    @pytest.mark.parametrize(("flag", "required"), [("--trusted-ca-file=ca", True), ("--auto-tls", False)])
+    def test_trusted_ca_requires_client_certificate(self, flag: str, required: bool) -> None:
         tls = config(*CLIENTS, "--cert-file=c", "--key-file=k", flag).client_tls
         assert tls is not None
         assert tls.requires_client_cert == required
 
     def test_client_crl_and_allowed_hostnames_are_parsed(self) -> None:
-        secure = (*CLIENTS, "--cert-file=c", "--key-file=k", "--client-crl-file=crl")
+        secure = (*CLIENTS, "--cert-file=c", "--key-file=k", "--trusted-ca-file=ca", "--client-crl-file=crl")
         tls = config(*secure, "--client-cert-allowed-hostname=a,b").client_tls
         assert tls is not None
         assert (tls.crl_file, tls.allowed_hostnames, tls.allowed_cns) == ("crl", ("a", "b"), ())

@@ -30,14 +30,14 @@ def test_v2_settings_are_same_from_flags_environment_and_file():
     assert settings.enable_v2
     assert settings.initial_cluster == ()
     assert settings.v2_discovery[:3] == (URL, "http://user:secret@p.example:3128", True)
-    assert settings.v2_proxy == (ProxyMode.ON, 0.001, 0.002, 0.003, None, 0.005, None)
+    assert settings.v2_proxy == (ProxyMode.ON, 0.001, 0.002, 0.003, None, 0.005, None, False)
     assert config(environ=ENVIRON) == settings
     text = "".join(f"{name}: {value}\n" for name, value in SETTINGS.items())
     assert config("--config-file=f", files={"f": text.encode()}) == settings
 
 
 def test_v2_proxy_and_discovery_are_off_by_default():
-    assert config().v2_proxy == (ProxyMode.OFF, 5, 30, 1, 5, None, None)
+    assert config().v2_proxy == (ProxyMode.OFF, 5, 30, 1, 5, None, None, False)
     assert config().v2_discovery is None
     assert not config(f"--discovery={URL}").v2_discovery.falls_back_to_proxy
 

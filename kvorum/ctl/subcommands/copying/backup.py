@@ -28,7 +28,7 @@ from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape
 from kvorum.base.times import format_time, parse_period_ms, parse_time_ms
 from kvorum.ctl.session import Session, argument_bytes, create_client
-from kvorum.ctl.settings import reject_keyspace, tls_of
+from kvorum.ctl.settings import reject_keyspace, reject_unused_tls, tls_of
 from kvorum.ctl.subcommands.copying.operator import (
     EXIT_RESEED,
     WATCH_WINDOW_BYTES,
@@ -115,6 +115,7 @@ def _period_ms(flags: ParsedFlags, flag: str, expected: str, min_ms: int, max_ms
 def read_follow_flags(flags: ParsedFlags) -> tuple[int, int]:
     """Returns the retention and the commit interval in milliseconds. Raises CommandFailed."""
     reject_keyspace(flags, "backup follow covers all keyspaces")
+    reject_unused_tls(flags)
     if "instance" in flags.changed and not flags["instance"]:  # an unset shell variable must not fence the writer
         raise CommandFailed("--instance must not be empty", EXIT_BAD_ARGUMENTS)
     retention_ms = _period_ms(flags, "retention", "such as 36h or 7d", MIN_RETENTION_MS)

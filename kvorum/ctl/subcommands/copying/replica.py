@@ -13,6 +13,7 @@ from functools import partial
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.protocol.restored import has_unknown_cause, state_before_restore
 from kvorum.ctl.operator_commands import SEED
+from kvorum.ctl.settings import reject_unused_tls
 from kvorum.ctl.subcommands.copying import replica_all
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, log, operator_command, prompt_yes_no, show_progress
 from kvorum.ctl.subcommands.copying.replica_shell import command_line, run_stop_command, stop_command_problem
@@ -55,6 +56,8 @@ async def status(context: OperatorContext) -> None:
 
 @operator_command
 async def follow(context: OperatorContext) -> None:
+    reject_unused_tls(context.flags)
+    reject_unused_tls(context.flags, "source", "source-")
     name = context.session.keyspace
     follows_all = replica_all.is_selected(context)
     if not name and not follows_all and (unused := [flag.name for flag in SEED if flag.name in context.flags.changed]):
