@@ -14,20 +14,26 @@ from pathlib import Path
 from types import FrameType
 from typing import Final
 
-from kvorum.base.cli.commands import CommandFailed
-from kvorum.base.cli.flags import ParsedFlags
+from kvorum.base.cli.commands import Command, CommandFailed, Invocation, parse_command_line
+from kvorum.base.cli.flags import BadFlag, ParsedFlags
 from kvorum.base.net.cluster_secret import BadSecret, member_files
 from kvorum.base.net.urls import Url
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.telemetry.log import JOURNAL, Level, LogFormat, Logger
 from kvorum.base.wire import tls as wire_tls
+from kvorum.base.wire.tls.causes import CLIENT
+from kvorum.base.wire.tls.checks import warn_if_unusable
 from kvorum.base.wire.tls.files import read_revoked_serials
-from kvorum.ctl.settings import tls_of
+from kvorum.ctl.commands import ROOT
+from kvorum.ctl.session import Session
+from kvorum.ctl.settings import reject_unused_tls, tls_of
+from kvorum.ctl.slips import value_warnings
 from kvorum.gateway import command as gateway_command
 from kvorum.gateway import config as gateway
 from kvorum.install import own_host, ports, proxy_credentials, server_file
+from kvorum.install.env_file import split_words
 from kvorum.install.interfaces import Findings, Handshakes, Values
-from kvorum.install.layout import BACKUP, GATEWAY, MEMBER, PROXY, Role
+from kvorum.install.layout import BACKUP, GATEWAY, MEMBER, PROXY, REPLICA, SNAPSHOT, Role
 from kvorum.node import datadir, tls
 from kvorum.node.config import Config, TokenKind
 from kvorum.node.processes.listeners import configured_listeners
@@ -63,11 +69,12 @@ class _Warnings(Logger):
 
 def check_member(config: Config, flags: Values, pids: Collection[int]) -> Findings:
     """Raises CommandFailed if the member would not start. `pids` are the processes of its running unit."""
-    from kvorum.node.__main__ import check_packages
+    from kvorum.node.__main__ import check_packages, warn_if_slow_crc32c
 
     log = _Warnings()
     with _as_in_unit(MEMBER, {}):
         check_packages(config)
+        warn_if_slow_crc32c(log)
         datadir.reject_etcd(config.data_dir)
         _check_audit_path(config.audit)
         _check_member_tls(config, log)
@@ -146,6 +153,7 @@ def _check_proxy(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Find
 
     config = proxy_command.read_config(flags)
     check_config(config)
+    proxy_command.warn_of_settings(flags, config, log)
     namespaces = check_files(config) or NamespacesFile(())
     namespaces.log_warnings(log)
     warn_of_certificates(config, log)
@@ -180,6 +188,8 @@ def _check_gateway(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Fi
     from kvorum.gateway.verify import verifier
 
     config = gateway_command.read_config(flags)
+    gateway_command.check_ca_file(config)
+    gateway_command.warn_of_settings(flags, log)
     endpoints = gateway.parse_endpoints(config.endpoints) + gateway.parse_standby_endpoints(config)
     listen = gateway.resolve_listen_addr(config.listen_addr, resolve_host)
     is_own = partial(gateway.is_own_address, listen, is_local_address)
@@ -193,17 +203,21 @@ def _check_gateway(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Fi
     return _check_listeners([], [f"[{host}]:{port}" for host, port in (listen, *metrics)], pids)
 
 
-def _check_backup(flags: ParsedFlags, pids: Collection[int], _log: Logger) -> Findings:
+def _check_backup(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Findings:
     from kvorum.base.upstream.endpoints import parse_endpoint
     from kvorum.ctl.subcommands.copying.backup import read_follow_flags
 
     read_follow_flags(flags)
+    for warning in value_warnings(flags):
+        log.warn(warning.removeprefix("Warning: "))
+    _check_discovery(Session(Invocation((ROOT, Command("backup", "")), flags), environ={}))
     for endpoint in flags["endpoints"]:
         parse_endpoint(endpoint.strip())
     if flags["user"] and ":" not in flags["user"] and not flags["password"]:
         raise CommandFailed("a service cannot prompt for the password: set KVORUMCTL_USER=NAME:PASSWORD")
     if files := tls_of(flags):
         wire_tls.client_context(ca=files.ca, certificate=files.certificate, key=files.key)
+        warn_if_unusable(log, CLIENT, files.certificate, files.key, files.ca)
     if flags["encryption-key-file"]:
         read_key_file(flags["encryption-key-file"])
     read_files = {}
@@ -212,6 +226,29 @@ def _check_backup(flags: ParsedFlags, pids: Collection[int], _log: Logger) -> Fi
         read_files = dict(_files_in_variables())
     addresses = [flags["listen-metrics"]] if flags["listen-metrics"] else []
     return Findings(files=read_files, ports=ports.check_free(addresses, pids))
+
+
+def check_job(role: Role, variables: Values) -> None:
+    """Raises CommandFailed if the replicator or the snapshot job would reject its connection settings."""
+    if role not in (REPLICA, SNAPSHOT):
+        return
+    words = (
+        ["snapshot", "save"] if role == SNAPSHOT else ["replica", "follow", *split_words(variables.get("FLAGS", ""))]
+    )
+    try:
+        session = Session(parse_command_line(ROOT, words), environ=variables)
+    except BadFlag as error:
+        raise CommandFailed(f"this release rejects the FLAGS in {role.settings_file}: {error}") from None
+    if role == REPLICA:
+        reject_unused_tls(session.flags)
+        reject_unused_tls(session.flags, "source", "source-")
+    _check_discovery(session)
+
+
+def _check_discovery(session: Session) -> None:
+    """Raises CommandFailed if --discovery-srv yields no endpoint that the service would accept."""
+    if session.flags["discovery-srv"]:
+        session.endpoints  # noqa: B018
 
 
 def _files_in_variables() -> Iterator[tuple[str, str]]:

@@ -36,6 +36,7 @@ _COMMON_FLAGS: Final = (
     switch("dry-run", "Validate everything and print the steps, but change nothing."),
     text("write-out", "Output format: simple or json.", "simple", "w", ("simple", "json")),
     switch("skip-lock", "Stop a member without the restart lock, and without checking the cluster's quorum."),
+    switch("force", "Stop a member without the restart lock if the cluster grants none, but check the quorum."),
 )
 _FEATURES_UNUSED: Final = switch(
     "features-unused", "Go back to a release that lacks features whose use cannot be determined."
@@ -44,7 +45,6 @@ _INSTALL_FLAGS: Final = (
     *_COMMON_FLAGS,
     _FEATURES_UNUSED,
     switch("without-mtls", "Install a member or proxy that does not require client certificates."),
-    switch("force", "Like --without-mtls. It also restarts a member without the lock if the cluster grants none."),
 )
 _MEMBER_FLAGS: Final = (
     switch("from-etcd", "Stop this machine's etcd, and take over its settings and data."),
@@ -55,12 +55,7 @@ _MEMBER_FLAGS: Final = (
     text("key", "The private key of --cert."),
     text("cacert", "The CA bundle with which kvorumctl verifies the members; by default, --trusted-ca-file."),
 )
-_UPGRADE_FLAGS: Final = (
-    *_COMMON_FLAGS,
-    _FEATURES_UNUSED,
-    switch("force", "Restart a member without the lock if the cluster grants none, but check the quorum."),
-)
-_UNINSTALL_FLAGS: Final = (*_COMMON_FLAGS, switch("force", "The same as --skip-lock."))
+_UPGRADE_FLAGS: Final = (*_COMMON_FLAGS, _FEATURES_UNUSED)
 _REMOTE_PATH: Final = re.compile(r"[^/]+:.*")
 _ROLES: Final = {
     "member": ("kvorum", "--address 10.0.0.10 --join 10.0.0.10,10.0.0.11,10.0.0.12 --cluster-secret cluster.pem"),
@@ -100,7 +95,7 @@ UNINSTALL: Final = Command(
     "Stop a member, proxy, gateway or backup, and remove its unit. Data, settings and keys stay.",
     f"{__name__}:uninstall",
     "ROLE",
-    _UNINSTALL_FLAGS,
+    _COMMON_FLAGS,
 )
 RENEW: Final = Command(
     "renew",
@@ -276,15 +271,16 @@ def _run(call: Invocation, outcome: str, make_plan: Callable[[Changes, Host], No
 
 def changes_for(call: Invocation, machine: Machine) -> Changes:
     """Returns an empty plan with the command's overrides."""
-    force = _is_set(call.flags, "force")
-    if _is_set(call.flags, "skip-lock") or (force and call.command is UNINSTALL):
+    if _is_set(call.flags, "skip-lock"):
         locking = Locking.SKIPPED
+    elif _is_set(call.flags, "force"):
+        locking = Locking.IF_GRANTED
     else:
-        locking = Locking.IF_GRANTED if force else Locking.REQUIRED
+        locking = Locking.REQUIRED
     return Changes(
         machine,
         locking=locking,
-        without_mtls=force or _is_set(call.flags, "without-mtls"),
+        without_mtls=_is_set(call.flags, "without-mtls"),
         features_unused=_is_set(call.flags, "features-unused"),
     )
 

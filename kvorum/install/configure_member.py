@@ -28,6 +28,7 @@ from kvorum.install.steps import MakeDirectory
 from kvorum.install.units import Unit, write_unit
 from kvorum.node.config import Config
 from kvorum.node.datadir import ETCD_COPY
+from kvorum.node.flags.protections import is_local
 from kvorum.node.flags.startup_log import DeferredLog
 from kvorum.node.flags.table import SECRETS
 
@@ -46,7 +47,12 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
     if is_first:
         defaults.check_first_flags(MEMBER, values, without_mtls=changes.without_mtls or request.replaces_etcd)
 
-    config, log_records = member_file.parse(member_file.edit(data, values))
+    variables = unit.variables(changes)
+    config, log_records = member_file.parse(
+        member_file.edit(data, values), unit.arguments("kvorum", variables), variables
+    )
+    if is_first and not (changes.without_mtls or request.replaces_etcd):
+        _check_every_client_is_verified(config)
     accepted = accepted_settings(request, record, Settings(old, given, values, is_first))
     mistakes.report(changes, mistakes.in_member(values, accepted, given), accepted, values)
     running = config if is_first else before
@@ -58,7 +64,7 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
 
     values |= _place_inputs(changes, request, unit, values, old)
     sandbox.provide(changes, MEMBER, unit, values, findings)
-    directories = files.place_outputs(changes, MEMBER, unit, values, values if is_first else given)
+    outputs = files.place_outputs(changes, MEMBER, unit, values, values if is_first else given)
     settings = Settings(old, given, values, is_first)
     if request.replaces_etcd:
         keeps_marker = False
@@ -69,7 +75,7 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
     history.report(changes, MEMBER, record, old, values)
     if not keeps_marker:
         changes.remove(new_cluster.marker_path(config))
-    write_unit(changes, MEMBER, unit, directories)
+    write_unit(changes, MEMBER, unit, outputs)
 
     warnings = [record for record in log_records if record.level >= Level.WARN]
     changes.notes += map(_warning_text, warnings)
@@ -124,6 +130,15 @@ def _config_before(data: bytes, given: Values) -> Config:
         return member_file.parse(data).config
     except CommandFailed:  # The given flags may complete or correct the file.
         return member_file.parse(member_file.edit(data, merge(member_file.read(data), given))).config
+
+
+def _check_every_client_is_verified(config: Config) -> None:
+    """A CA file does not protect a listener without TLS. One that only this machine can reach is accepted."""
+    for url in (*config.listen_client_urls, *config.listen_client_http_urls):
+        if not (url.is_secure or is_local([url])):
+            raise CommandFailed(
+                f"{url} has no TLS, so it requires no client certificate", hint=defaults.WITHOUT_MTLS_HINT
+            )
 
 
 def _check_recovery(running: Config, config: Config, given: Values, peers: Peers) -> None:

@@ -54,9 +54,9 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
         proxy_credentials.check(changes, old, values, variables)
     values |= files.place_inputs(changes, role, unit, existing, old, given)
     sandbox.provide(changes, role, unit, values, findings)
-    directories = files.place_outputs(changes, role, unit, values, given)
+    outputs = files.place_outputs(changes, role, unit, values, given)
     changes.write(role.settings_file, env_file.edit(server_file.edit(role, text, values), passed), "root")
-    write_unit(changes, role, unit, directories)
+    write_unit(changes, role, unit, outputs)
     values_and_variables = values | server_file.other_variables(role, changes.text(role.settings_file))
     history.report(changes, role, record, old | server_file.other_variables(role, text), values_and_variables)
 

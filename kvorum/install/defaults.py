@@ -13,6 +13,8 @@ from kvorum.install.interfaces import Values
 from kvorum.install.layout import BACKUP, GATEWAY, MEMBER, PROXY, Role
 from kvorum.install.units import Unit
 
+WITHOUT_MTLS_HINT: Final = "To let any client connect, add --without-mtls."
+
 
 class MetricsPort(NamedTuple):
     flag: str
@@ -104,5 +106,5 @@ def check_first_flags(role: Role, values: Values, *, without_mtls: bool) -> None
         flag, command = ("cluster-secret", "create") if role == MEMBER else ("credentials", "issue --proxy")
         raise CommandFailed(
             f"a {role.name} needs --{flag}, from `kvorumctl secret {command}`, or your own certificates",
-            hint="To let any client connect, add --without-mtls.",
+            hint=WITHOUT_MTLS_HINT,
         )

@@ -4,15 +4,18 @@ from collections.abc import Callable, Sequence
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
+from kvorum.base.net.origins import read_hosts, read_origins
 from kvorum.base.runtime.exit import StartFailed
 from kvorum.install.interfaces import Values
 from kvorum.install.layout import MEMBER
+from kvorum.node.flags.build import FlagValues
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.command_line import UsageError, read_command_line
 from kvorum.node.flags.config_file import read_config_file, setting_texts
 from kvorum.node.flags.legacy import LEGACY_FLAGS, PREFIX, RENAMED
+from kvorum.node.flags.protections import CLIENT, unmet_protections, uses_auto_tls
 from kvorum.node.flags.table import FLAGS, IGNORED, NO_EFFECT, SETTINGS
-from kvorum.node.flags.values import ValueKind
+from kvorum.node.flags.values import READERS, ValueKind
 from kvorum.node.flags.yaml_text import read_yaml
 from kvorum.node.remote.remote_cluster import RemoteMember
 
@@ -48,7 +51,8 @@ def translate(arguments: Sequence[str], environ: Values, directory: str, read: C
     values |= {name: str(PurePath(directory, values[name])) for name in MEMBER.inputs if name in values}
     values.setdefault("name", "default")
     values.setdefault("initial-advertise-peer-urls", values.get("listen-peer-urls", "http://localhost:2380"))
-    return result._replace(values=values)
+    values, obstacles, warnings = _without_unmatchable(values)
+    return Translation(values, result.obstacles + obstacles, result.warnings + warnings)
 
 
 def _joined_flags(arguments: Sequence[str]) -> list[str]:
@@ -101,6 +105,38 @@ def _current_name(name: str) -> str:
 def _is_kept(name: str) -> bool:
     has_effect = name not in SETTINGS or SETTINGS[name].support is not NO_EFFECT
     return has_effect and name not in _DROPPED and not name.startswith(_DROPPED_PREFIXES)
+
+
+def ignored_settings(values: Values) -> dict[str, str]:
+    """Returns the settings that had no effect in etcd but would stop or restrict a member, each with the reason.
+
+    A setting that etcd has enforced is never among them.
+    """
+    parsed = FlagValues({name: READERS[SETTINGS[name].kind](text) for name, text in values.items() if name in SETTINGS})
+    unmet = list(unmet_protections(parsed))
+    enforced = {each.name for each in unmet if each.trusts_host_cas}
+    ignored = {each.name: each.reason for each in reversed(unmet) if each.name not in enforced}
+    if uses_auto_tls(parsed, CLIENT):
+        names = filter(parsed.explicit.get, CLIENT.verification)
+        ignored |= dict.fromkeys(names, "has no effect in etcd beside --auto-tls")
+    return ignored
+
+
+def _without_unmatchable(values: Values) -> Translation:
+    """Leaves out the entries of --cors and --host-whitelist that no request has matched."""
+    result = Translation(dict(values), [], [])
+    for name, read in (("cors", read_origins), ("host-whitelist", read_hosts)):
+        kept: list[str] = []
+        for entry in filter(None, result.values.pop(name, "").split(",")):
+            try:
+                kept += read([entry])
+            except ValueError as error:
+                result.warnings.append(f"an entry of etcd is left out ({error})")
+        if kept:
+            result.values[name] = ",".join(kept)
+        elif name == "host-whitelist" and name in values:  # Without the list, every host would be allowed.
+            result.obstacles.append("no request can match etcd's --host-whitelist: restart etcd with host names in it")
+    return result
 
 
 def membership_obstacles(name: str, members: Sequence[RemoteMember]) -> list[str]:

@@ -5,11 +5,11 @@ import os
 import shutil
 import ssl
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from http.client import HTTPException, HTTPMessage
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import orjson
 
@@ -55,10 +55,11 @@ def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
     etcd = Etcd(options.unit, process.data_dir, process.wal_dir, settings=values)
     obstacles += etcd_unit.dependency_obstacles(options.unit)
     obstacles += _space_obstacles(process.data_dir, given.get("data-dir", MEMBER.state_dir))
-    client = client_files(client, {**values, **given})
+    effective = _without(values, etcd_settings.ignored_settings(values))
+    client = client_files(client, {**effective, **given})
     try:
         urls = values["initial-advertise-peer-urls"]
-        config = _config({"join": urls, "advertise-client-urls": "http://localhost:2379", **values, **given})
+        config = _config({"join": urls, "advertise-client-urls": "http://localhost:2379", **effective, **given})
         obstacles += _certificate_obstacles(config, client)
         client |= verification_flags(config)
         cluster_id, members, version = _own_view(config)
@@ -69,15 +70,27 @@ def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
         obstacles += etcd_settings.membership_obstacles(values["name"], members)
         for own in [member for member in members if member.name == values["name"]][:1]:
             settings = values | etcd_settings.membership_settings(own, members)
+            # Only the member list shows whether etcd has used its peer certificate for outgoing connections.
+            ignored = etcd_settings.ignored_settings(settings)
+            warnings += [f"etcd's --{name} is left out: it {reason}" for name, reason in ignored.items()]
+            settings = _without(settings, ignored)
+            config = _config({**settings, **given})
+            if settings.get("enable-v2") == "true":
+                v2_url = settings.get("listen-client-http-urls", own.client_urls[0]).partition(",")[0]
+                if not options.leaves_v2_behind:
+                    obstacles += _v2_obstacles(v2_url, client)
+                warnings.append(_settle_v2_access(v2_url, client, settings))
             member_ids = [member.id for member in members]
             etcd = etcd._replace(cluster_id=cluster_id, member_id=own.id, member_ids=member_ids, settings=settings)
             obstacles += _client_obstacles(own.client_urls[0], client)
-            if settings.get("enable-v2") == "true" and not options.leaves_v2_behind:
-                obstacles += _v2_obstacles(settings.get("listen-client-http-urls") or own.client_urls[0], client)
         obstacles += _peer_obstacles(config, members)
     except (CommandFailed, OSError) as error:
         obstacles.append(str(error))
     return EtcdSurvey(etcd, obstacles, warnings)
+
+
+def _without(values: Values, names: Collection[str]) -> dict[str, str]:
+    return {name: value for name, value in values.items() if name not in names}
 
 
 def _config(values: Values) -> Config:
@@ -200,16 +213,35 @@ def _is_denial(error: EtcdError) -> bool:
     return error.code in _NEEDS_LOGIN or error.message.startswith("auth: ")
 
 
-def _v2_obstacles(urls: str, client: Values) -> Iterator[str]:
-    advice = "copy them as the manual's page on the v2 API says, or drop them, and add --leave-behind"
+def _get_v2(url: str, client: Values, path: str) -> Any:
     files = {"ca": client.get("cacert"), "certificate": client.get("cert"), "key": client.get("key")}
     verifies = "insecure-skip-tls-verify" not in client
     context = wire_tls.client_context(
         ca=files["ca"], certificate=files["certificate"], key=files["key"], verify=verifies
     )
     context.set_alpn_protocols(["http/1.1"])
+    return orjson.loads(_get(parse_url(url), context, path)[1])
+
+
+def _settle_v2_access(url: str, client: Values, settings: dict[str, str]) -> str:
+    """Turns the v2 API off unless it was open to all in etcd, whose v2 users are not converted. Returns a warning."""
     try:
-        root = orjson.loads(_get(parse_url(urls.partition(",")[0]), context, "/v2/keys")[1])["node"]
+        may_have_users = _get_v2(url, client, "/v2/auth/enable")["enabled"]
+    except (*_HTTP_ERRORS, KeyError):
+        may_have_users = True
+    if not may_have_users:
+        return "with v3 authentication, /v2/keys is denied until v2 has its own, or --allow-v2-without-auth is set"
+    del settings["enable-v2"]
+    return (
+        "etcd's --enable-v2 is left out, because its v2 authentication is not converted: "
+        "add the flag when you are ready to create the v2 users"
+    )
+
+
+def _v2_obstacles(url: str, client: Values) -> Iterator[str]:
+    advice = "copy them as the manual's page on the v2 API says, or drop them, and add --leave-behind"
+    try:
+        root = _get_v2(url, client, "/v2/keys")["node"]
     except (*_HTTP_ERRORS, KeyError) as error:
         yield f"etcd may have v2 keys, which are not converted ({error}): {advice}"
     else:

@@ -10,11 +10,12 @@ from typing import Final, NamedTuple
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
 from kvorum.base.protocol.identities import CA_FILE, TENANT_CA_FILE
+from kvorum.install import mounts
 from kvorum.install.changes import Changes
 from kvorum.install.interfaces import Values
 from kvorum.install.layout import BACKUP, BACKUP_KEYS, ETC, HIDDEN, ROLES, SECRET, Role, is_within
 from kvorum.install.steps import MakeDirectory, Own
-from kvorum.install.units import Unit, quoted_path
+from kvorum.install.units import Outputs, Unit, quoted_path
 from kvorum.node.datadir import LOST_AND_FOUND
 from kvorum.tools.backup.stores.keys import parse_keys
 from kvorum.tools.backup.stores.urls import directory_of
@@ -193,8 +194,9 @@ def _replacement_problem(name: str, old: bytes, new: bytes) -> str:
     return "" if is_compatible else "is neither the installed cluster secret nor the next stage of its rotation"
 
 
-def place_outputs(changes: Changes, role: Role, unit: Unit, values: Values, given: Collection[str]) -> list[str]:
-    """Returns the directories that the unit's sandbox must make writable."""
+def place_outputs(changes: Changes, role: Role, unit: Unit, values: Values, given: Collection[str]) -> Outputs:
+    """Creates the directories that the server writes, or raises CommandFailed if it could not write them."""
+    mount_points = mounts.find(changes, role, [path for _, path in _output_directories(role, values)])
     directories = set()
     for name, path in _output_directories(role, values):
         if (info := changes.machine.info(path)) and not stat.S_ISDIR(info.mode):
@@ -211,7 +213,7 @@ def place_outputs(changes: Changes, role: Role, unit: Unit, values: Values, give
         _make_writable(changes, role, unit, name, path, may_create=name in given)
         directories.add(path)
     _check_log_files(changes, role, unit, values)
-    return sorted(directories)
+    return Outputs(sorted(directories), mount_points)
 
 
 def _own_restored_data(changes: Changes, user: str, data_dir: str) -> None:

@@ -4,6 +4,7 @@ import grp
 import hashlib
 import os
 import pwd
+import re
 import subprocess
 import sys
 import time
@@ -34,6 +35,7 @@ from kvorum.node.config import Config
 from kvorum.tools.backup.layout import FORMAT as BACKUP_FORMAT
 
 _NOBODY: Final = 65534
+_OCTAL_ESCAPE: Final = re.compile(r"\\([0-7]{3})")
 
 
 def _group_id(group: str) -> int:
@@ -89,6 +91,13 @@ class Host:
         existing = next(each for each in (start, *start.parents) if each.exists())
         return bool(os.statvfs(existing).f_flag & os.ST_RDONLY)
 
+    def mount_point(self, path: str) -> str:
+        """The kernel's list also has bind mounts, which share their parent's device."""
+        lines = os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).splitlines()
+        mounted = {_OCTAL_ESCAPE.sub(lambda match: chr(int(match[1], 8)), line.split(" ")[4]) for line in lines}
+        real = Path(os.path.realpath(path))
+        return next((str(each) for each in (real, *real.parents) if str(each) in mounted), "/")
+
     def unit(self, name: str) -> UnitState:
         unit = unit_properties(name)
         is_running = unit["ActiveState"] not in ("inactive", "failed") and "auto-restart" not in unit["SubState"]
@@ -110,6 +119,9 @@ class Host:
 
     def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> Findings:
         return checks.check_server(role, flags, variables, unit_pids(role.unit), has_new_store=has_new_store)
+
+    def check_job(self, role: Role, variables: Values) -> None:
+        checks.check_job(role, variables)
 
     def try_credentials(self, flags: Values, variables: Values) -> Handshakes:
         return checks.try_credentials(flags, variables)

@@ -140,6 +140,9 @@ class Machine(Protocol):
     def is_read_only(self, path: str) -> bool:
         """Whether the file system prevents even root from creating or changing this path."""
 
+    def mount_point(self, path: str) -> str:
+        """That of the file system which has this path, or would have it. It has no symbolic links."""
+
     def unit(self, name: str) -> UnitState: ...
 
     def peers(self, config: Config) -> Peers: ...
@@ -155,6 +158,9 @@ class Machine(Protocol):
 
     def check_server(self, role: Role, flags: Values, variables: Values, *, has_new_store: bool) -> Findings:
         """Raises CommandFailed if a proxy, gateway or backup would not start."""
+
+    def check_job(self, role: Role, variables: Values) -> None:
+        """Raises CommandFailed if the replicator or the snapshot job would reject its connection settings."""
 
     def try_credentials(self, flags: Values, variables: Values) -> Handshakes:
         """Connects to the members as a proxy with these flags would."""

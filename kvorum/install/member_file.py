@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
 from pathlib import PurePath
@@ -40,11 +40,16 @@ def _read(data: bytes) -> Values:
     return {name: text for name, text in setting_texts(read_yaml(data)).items() if text}
 
 
-def parse(data: bytes) -> flags.Start:
-    """The result of the member's own parser, with the data directory as its unit resolves it."""
-    parsed = flags.parse(["kvorum", f"--config-file={MEMBER.settings_file}"], {}, lambda _path: data)
+def parse(data: bytes, arguments: Sequence[str] = (), variables: Values | None = None) -> flags.Start:
+    """The result of the member's own parser, with the data directory as its unit resolves it.
+
+    `arguments` and `variables` are those of the unit.
+    """
+    argv = ["kvorum", f"--config-file={MEMBER.settings_file}", *arguments]
+    parsed = flags.parse(argv, variables or {}, lambda _path: data)
     if isinstance(parsed, flags.Exit):
-        raise CommandFailed(parsed.stderr.strip() or str(parsed.log_records[-1].fields["error"]))
+        reason = parsed.log_records[-1].fields.get("error") if parsed.log_records else None
+        raise CommandFailed(parsed.stderr.strip() or str(reason or "the member would exit at once"))
     data_dir = str(PurePath(MEMBER.state_dir, parsed.config.data_dir))
     return parsed._replace(config=replace(parsed.config, data_dir=data_dir))
 

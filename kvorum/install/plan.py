@@ -94,7 +94,7 @@ def upgrade(changes: Changes, release: Release) -> None:
     upgraded = []
     for role in with_unit:
         if not role.is_server or machine.unit(role.unit).is_in_use:
-            plan_role(changes, Request(role, release))
+            _plan_upgrade(changes, role, release)
             upgraded.append(role)
         elif changes.text(role.settings_file) not in ("", release.templates["member.yaml"]):
             changes.notes.append(f"{role.unit} is disabled, and keeps its release until `kvorum install {role.name}`.")
@@ -104,6 +104,15 @@ def upgrade(changes: Changes, release: Release) -> None:
     _keep_two_releases(changes, release, upgraded)
     _check_file_systems(changes)
     changes.notes.append(f"Next: upgrade the other machines, the proxies one after another, and run {_STATUS}.")
+
+
+def _plan_upgrade(changes: Changes, role: Role, release: Release) -> None:
+    """An error names the role, because the operator has given no flags that it could refer to."""
+    try:
+        plan_role(changes, Request(role, release))
+    except CommandFailed as error:
+        hint = error.hint or f"Its settings are in {role.settings_file}. Correct that, and run this command again."
+        raise CommandFailed(f"cannot upgrade {role.unit}: {error.text}", hint=f"Nothing was changed. {hint}") from None
 
 
 def _keep_two_releases(changes: Changes, release: Release, upgraded: list[Role]) -> None:

@@ -68,7 +68,8 @@ def stop(changes: Changes, role: Role, member: Config | None) -> None:
     if member and changes.locking is not Locking.SKIPPED:
         has_data = member_file.has_data(changes.machine, member)
         if state.is_ready or (state.is_running and has_data):
-            changes.steps += [Lock(member), disable, Unlock(awaits_health=False)]
+            lock = Lock(member, is_optional=changes.locking is Locking.IF_GRANTED)
+            changes.steps += [lock, disable, Unlock(awaits_health=False)]
             return
     changes.steps.append(disable)
 

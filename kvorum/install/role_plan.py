@@ -3,14 +3,14 @@
 from enum import Enum, auto
 from typing import NamedTuple
 
-from kvorum.install import configure_member, configure_server, releases, safety
+from kvorum.install import configure_member, configure_server, mounts, releases, safety
 from kvorum.install.changes import Changes, Locking, digest
 from kvorum.install.configure import Configured, Request
 from kvorum.install.interfaces import UnitState
 from kvorum.install.layout import MEMBER, UNITS, Readiness, Role
 from kvorum.install.record import Progress, Record, read_record, write_record
 from kvorum.install.steps import RELOAD, AddUser, AwaitReady, Lock, Restart, Step, Systemctl, Unlock
-from kvorum.install.units import Unit, unit_for
+from kvorum.install.units import Outputs, Unit, unit_for, write_unit
 
 
 class Facts(NamedTuple):
@@ -88,7 +88,11 @@ def _plan_files(changes: Changes, request: Request, unit: Unit, record: Record) 
         return configure_server.configure(changes, request, unit, record)
     if role.timer:
         changes.generate(f"{UNITS}/{role.timer}", release.templates[role.timer])
-    changes.write(role.unit_file, unit.text)
+    variables = unit.variables(changes)
+    if changes.machine.unit(role.enabled_unit).is_in_use:
+        changes.machine.check_job(role, variables)
+    folder = unit.arguments("kvorum-snapshot", variables)[:1]
+    write_unit(changes, role, unit, Outputs((), mounts.find(changes, role, folder)))
     return Configured(())
 
 

@@ -1,11 +1,11 @@
 """Derives a role's systemd unit from the release's template and the operator's version."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.install import env_file
+from kvorum.install import env_file, mounts
 from kvorum.install.changes import Changes, is_unedited, stamped
 from kvorum.install.interfaces import Release
 from kvorum.install.layout import GATEWAY, MANUAL_PREFIX, MEMBER, Role
@@ -88,6 +88,18 @@ class Unit(NamedTuple):
             variables |= env_file.read(changes.text(path.removeprefix("-")))
         return variables
 
+    def arguments(self, program: str, variables: Mapping[str, str]) -> list[str]:
+        """Returns the words after this program in ExecStart=, with its variables expanded as by systemd."""
+        words = self._words("ExecStart")
+        position = next((index for index, word in enumerate(words) if word.endswith(f"/bin/{program}")), len(words))
+        arguments = []
+        for word in words[position + 1 :]:
+            if re.fullmatch(r"\$\w+", word):
+                arguments += env_file.split_words(variables.get(word[1:], ""))
+            else:
+                arguments.append(re.sub(r"\$\{(\w+)\}", lambda match: variables.get(match[1], ""), word))
+        return arguments
+
 
 def unit_for(changes: Changes, release: Release, role: Role) -> Unit:
     """An edited unit keeps everything but its program's directory, and the user that it had from the template."""
@@ -134,12 +146,21 @@ def quoted_path(path: str) -> str:
     return f'"{path.replace("%", "%%")}"'
 
 
-def write_unit(changes: Changes, role: Role, unit: Unit, directories: Iterable[str] = ()) -> None:
-    """`directories` are those that the server writes outside the unit's own."""
+class Outputs(NamedTuple):
+    """Where a unit writes."""
+
+    directories: Sequence[str]
+    """Those outside the unit's own, which its sandbox must make writable."""
+    mount_points: Mapping[str, str]
+    """By directory."""
+
+
+def write_unit(changes: Changes, role: Role, unit: Unit, outputs: Outputs) -> None:
     # A gateway keeps its connections in this store during a restart. systemd sets the variable only since version 254.
     text = "[Service]\nFileDescriptorStoreMax=1\nEnvironment=FDSTORE=1\n" if role == GATEWAY else ""
-    if quoted := " ".join(map(quoted_path, directories)):
+    if quoted := " ".join(map(quoted_path, outputs.directories)):
         text += f"[Unit]\nRequiresMountsFor={quoted}\n[Service]\nReadWritePaths={quoted}\n"
+    text += mounts.drop_in_text(outputs.mount_points)
     if text:
         changes.write(role.drop_in, f"# kvorum overwrites this file. Put your own settings in another one.\n{text}")
     else:

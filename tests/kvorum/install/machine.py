@@ -7,7 +7,7 @@ from pathlib import Path, PurePath
 from typing import NamedTuple
 
 from kvorum.base.net.cluster_secret import ClusterSecret
-from kvorum.install import member_file, plan, server_file, steps
+from kvorum.install import checks, member_file, plan, server_file, steps
 from kvorum.install.changes import Changes
 from kvorum.install.interfaces import FileInfo, Findings, Handshakes, Peers, Release, UnitState
 from kvorum.install.layout import BACKUP, GATEWAY, HIDDEN, MEMBER, PROXY, RELEASES, ROLES, UNITS, is_within
@@ -45,6 +45,7 @@ class FakeMachine:
     handshakes = Handshakes()
     first_unprivileged_port = 1024
     read_only = ()
+    mounted = ()
     findings = Findings()
     """The servers' checks need real files, so they have their own tests."""
 
@@ -109,6 +110,9 @@ class FakeMachine:
     def is_read_only(self, path):
         return is_within(path, *self.read_only)
 
+    def mount_point(self, path):
+        return max((each for each in ("/", *self.mounted) if is_within(path, each)), key=len)
+
     def unit(self, name):
         return UnitState(name in self.enabled, name in self.running, self.started_s.get(name, 0))
 
@@ -121,6 +125,9 @@ class FakeMachine:
     def check_server(self, role, flags, variables, has_new_store):
         self.checked_variables = variables
         return self.findings
+
+    def check_job(self, role, variables):
+        checks.check_job(role, variables)
 
     def try_credentials(self, flags, variables):
         return self.handshakes

@@ -139,7 +139,11 @@ def test_uncertain_cluster_requires_a_choice_of_authentication(peers, address):
     ("role", "flags", "error"),
     [
         (MEMBER, {"address": "10.0.0.10", "join": "10.0.0.10"}, "needs --cluster-secret"),
-        (MEMBER, {"trusted-ca-file": "/root/proxy0/ca.pem"}, "would create a cluster"),
+        (
+            MEMBER,
+            {"trusted-ca-file": "/root/proxy0/ca.pem", "auto-tls": "true", "listen-client-urls": "https://[::]:1"},
+            "would create a cluster",
+        ),
         (MEMBER, FLAGS[MEMBER] | {"election-timeout": "1"}, "at least as 5 times"),
         (MEMBER, FLAGS[MEMBER] | {"data-dir": "/home/data"}, "the unit cannot use /home/data"),
         (MEMBER, FLAGS[MEMBER] | {"cluster-secret": "/root/none"}, "does not exist"),

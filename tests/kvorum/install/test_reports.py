@@ -25,7 +25,7 @@ def only(kind, changes):
 
 @pytest.mark.parametrize(
     ("flag", "allows_plain_http", "optional"),
-    [("", False, [False]), ("--without-mtls", True, [False]), ("--skip-lock", False, []), ("--force", True, [True])],
+    [("", False, [False]), ("--without-mtls", True, [False]), ("--skip-lock", False, []), ("--force", False, [True])],
 )
 def test_each_override_covers_one_risk(flag, allows_plain_http, optional):
     machine = FakeMachine()
@@ -40,9 +40,10 @@ def test_each_override_covers_one_risk(flag, allows_plain_http, optional):
     assert [step.is_optional for step in only(steps.Lock, changes)] == optional
 
 
-@pytest.mark.parametrize(("flag", "locks"), [("", 1), ("--force", 0), ("--skip-lock", 0)])
-def test_uninstall_skips_the_lock_with_either_flag(flag, locks):
-    assert len(only(steps.Lock, planned(installed(MEMBER), f"uninstall member {flag}", MEMBER))) == locks
+@pytest.mark.parametrize(("flag", "optional"), [("", [False]), ("--force", [True]), ("--skip-lock", [])])
+def test_overrides_mean_the_same_for_uninstall(flag, optional):
+    changes = planned(installed(MEMBER), f"uninstall member {flag}", MEMBER)
+    assert [step.is_optional for step in only(steps.Lock, changes)] == optional
 
 
 def test_advice_names_the_last_good_release_and_not_the_link():
