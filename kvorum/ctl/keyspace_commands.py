@@ -72,6 +72,34 @@ def _keyspace(
     )
 
 
+_RELEASED_MODULE: Final = "kvorum.ctl.subcommands.tenants.released"
+_RELEASED: Final = Command(
+    "released",
+    "Manage the common names that keyspaces have lost, which proxies deny in the default keyspace.",
+    commands=(
+        Command(
+            "list",
+            "List the released names, the oldest first.",
+            f"{_RELEASED_MODULE}:list_",
+            formats=("simple", "json", "table"),
+        ),
+        Command(
+            "add",
+            "Make proxies deny a common name unless a tenant has it.",
+            f"{_RELEASED_MODULE}:add",
+            "COMMON_NAME",
+            formats=("simple", "json"),
+        ),
+        Command(
+            "lift",
+            "Let a released name reach the default keyspace through proxies.",
+            f"{_RELEASED_MODULE}:lift",
+            "COMMON_NAME",
+            formats=("simple", "json"),
+        ),
+    ),
+)
+
 KEYSPACE: Final = Command(
     "keyspace",
     "Manage named keyspaces, each with its own revisions, leases, users and quota.",
@@ -125,5 +153,6 @@ KEYSPACE: Final = Command(
             switch("ignore-proxies", "Move even if a proxy of the source does not list the target cluster."),
             switch("abort", "Undo an interrupted move, and delete its copy at the target."),
         ),
+        _RELEASED,
     ),
 )

@@ -31,7 +31,7 @@ from kvorum.errors import CERTIFICATE_REVOKED, ApiError, Code, Status
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter, rewrite_request
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, Tenant
-from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_LINEAGE, REASSIGNED, Tenants
+from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_LINEAGE, REASSIGNED, RELEASED, Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
 
 FORWARDED_METADATA: Final = ("token", "authorization", "hasleader", "client-api-version")
@@ -51,6 +51,7 @@ OTHER_PREFIX: Final = Status(Code.PERMISSION_DENIED, "kvorum: the caller now bel
 AGENT_SELECTS_TENANT: Final = Status(
     Code.PERMISSION_DENIED, "kvorum: a certificate from --agent-ca-file cannot select a tenant"
 )
+_UNSERVED: Final = (NO_TENANT, RELEASED, AGENT_SELECTS_TENANT)
 
 
 class CredentialKind(Enum):
@@ -226,7 +227,7 @@ class Callers:
         if is_final and not session.denied_authorities:
             self._deny(peer, head.authority, error.status)
             self.check_clients(session)
-        elif error.status in (NO_TENANT, AGENT_SELECTS_TENANT) and not (session.assignments or session.is_unserved):
+        elif error.status in _UNSERVED and not (session.assignments or session.is_unserved):
             session.is_unserved = True
             self.check_clients(session)
 
@@ -383,6 +384,8 @@ class Callers:
         if old.scope is None and old.keyspace == new.keyspace == "":
             # Its tokens must not get the whole keyspace.
             return NO_TENANT if self._serves_unknown_clients else lost_prefix or old
+        if tenant is None and self._tenants.is_released(None, peer.common_name):
+            return RELEASED
         if tenant is None and not self._serves_unknown_clients:
             return NO_TENANT
         if new.keyspace != old.keyspace or (None not in (old.scope, new.scope) and new.scope != old.scope):
@@ -403,23 +406,24 @@ class Callers:
     @property
     def _serves_unknown_clients(self) -> bool:
         """They get the whole default keyspace, which holds the keys of all prefix tenants."""
-        return not self._has_tenants or (self._has_credentials and not self._tenants.has_prefix_tenants)
+        return not self._has_tenants or (self._has_credentials and not self._tenants.has_had_prefix_tenants)
 
     def _find(self, peer: Peer, head: Head) -> Caller:
         fields, token, hasleader = self._forwarded(head.metadata)
         tenants, is_assigned = self._tenants, self.is_assigned(peer, head)
         name = peer.auth_name if self._has_credentials and token is None else None
-        may_log_in = tenants.serves_default_keyspace or self._has_credentials
         if tenant := tenants.find_keyspace_tenant(peer, head.authority, is_assigned=is_assigned):
             # A name that selects the keyspace, or comes with its authority, is not one of that keyspace's users.
             name = None if peer.tenant is None else name
-        elif head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or may_log_in):
+        elif head.path in PUBLIC_METHODS and (head.path != AUTHENTICATE or self._may_log_in(peer)):
             name = None
         else:
             user = self._user_of(token, fields) if token and tenants.has_user_tenants else name
             tenant = tenants.find(user, peer.common_name, head.authority, is_assigned=is_assigned)
             if tenant is None and not (tenants.is_loaded or is_assigned):
                 raise ApiError(NOT_LOADED)
+            if tenant is None and tenants.is_released(user, peer.common_name):
+                raise ApiError(RELEASED)
             if tenant is None and not self._serves_unknown_clients:
                 raise ApiError(NO_TENANT)
         tenant = _allowed_tenant(peer, tenant)
@@ -429,6 +433,13 @@ class Callers:
         if self._has_tenants:
             fields = client_fields(fields, peer.session, head.authority)
         return Caller(name or token or "", hasleader, fields, namespace, tenant, CERTIFICATE if name else TOKEN)
+
+    def _may_log_in(self, peer: Peer) -> bool:
+        """Whether a client without a keyspace may log in. Only a listed user can give a released name a tenant."""
+        tenants = self._tenants
+        if tenants.is_released(None, peer.common_name) and not tenants.has_user_tenants:
+            return False
+        return tenants.serves_default_keyspace or self._has_credentials
 
     def _forwarded(self, metadata: codec.Metadata) -> _Forwarded:
         if metadata == self._last_metadata:

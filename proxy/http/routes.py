@@ -97,10 +97,10 @@ class HttpRoutes:
     def _metrics_denial(self, exchange: Exchange, is_client_port: bool) -> str:
         """Returns the reason why this client may not read the metrics, or an empty string."""
         keyspaces = self._keyspaces
-        if not keyspaces.is_used:
+        if not (keyspaces.is_used or self._config.namespaces_file):
             return ""
         if is_client_port:
-            return "with keyspace tenants, metrics are served only at --metrics-addr\n"
+            return "with tenants, metrics are served only at --metrics-addr\n"
         if keyspaces.catalog.is_tenant(exchange):
             return "metrics are not served to a tenant's certificate\n"
         if keyspaces.catalog.is_revoked_or_agent(exchange):

@@ -14,6 +14,7 @@ from typing import Final
 
 from kvorum.base.backoff import Backoff
 from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.protocol.released_names import ReleasedList, read_released
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.tenancy.time_slices import TimeSlices
@@ -126,6 +127,8 @@ class Cluster:
         self.revoked: frozenset[bytes] = frozenset()
         """The digests of the certificates that the cluster has revoked."""
         self.revoked_names: frozenset[str] = frozenset()
+        self.released = ReleasedList()
+        """A change replaces it, and calls `on_revoked`."""
         self._identities_digest = 1  # 0 means "none", and the first poll must replace inherited revocations
         self._on_revoked = on_revoked
         self._digest: int | None = None
@@ -283,10 +286,12 @@ class Cluster:
             self._identities_digest = first.identities_digest
             self._on_revoked()
         if not names and first.digest == self._digest:
+            await self._read_released(first)
             return
         is_complete = not names
         names = names or set(first.changed_names)
         copies_by_name, last = await self._read_pages(first, names)
+        await self._read_released(last)  # before the copies, so that a name is released when it loses its keyspace
         changed = self._store_copies(copies_by_name, names)
         if is_complete:
             # Later pages may be newer. Changes since the first could undo them without a change of the digest.
@@ -294,6 +299,12 @@ class Cluster:
         elif changed:
             self._digest = None
         self._on_change(changed)
+
+    async def _read_released(self, page: Catalog) -> None:
+        """Reads the released names if this page shows that they have changed."""
+        if page.released_digest != self.released.digest:
+            self.released = await read_released(partial(self._core.call, _LIST), self.released)
+            self._on_revoked()
 
     async def _read_pages(self, page: Catalog, names: set[str]) -> tuple[dict[str, list[Copy]], Catalog]:
         """Returns the copies in this page and all that follow it, and the last page."""

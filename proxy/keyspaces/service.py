@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection
+from typing import Final
 
 from kvorum import errors
+from kvorum.base.protocol.released_names import FULL_LIST, MAX_RELEASED
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import Upstream
 from kvorum.client.leasing.transport import LeasingTransport
+from kvorum.pb.operator_pb2 import Settings
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.keyspaces.catalog import CatalogTenants
-from kvorum.proxy.keyspaces.cluster import POLL_S, PollState
+from kvorum.proxy.keyspaces.cluster import POLL_S, Cluster, PollState
 from kvorum.proxy.keyspaces.connections import Connections
 from kvorum.proxy.keyspaces.dispatch import Dispatcher
 from kvorum.proxy.keyspaces.routes import Routes
@@ -25,6 +28,8 @@ from kvorum.proxy.operator.siblings import routing_digest
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.proxy.tenants.tenants import Tenants
+
+LOGGED_NAMES: Final = 20
 
 
 class KeyspaceService:
@@ -55,6 +60,10 @@ class KeyspaceService:
         self._missing_check: asyncio.TimerHandle | None = None
         self._routing = b""
         self._lists_clusters = False
+        self._clusters: list[Cluster] = []
+        self._released_digests: list[int] = []
+        self._logged_removed: set[str] = set()
+        self._has_logged_full_list = False
         self.connections = Connections(
             config,
             operator,
@@ -123,14 +132,48 @@ class KeyspaceService:
             self._warn_missing_keyspaces(self._loop.time())
 
     def _on_connected(self) -> None:
+        self._keep_names_of_removed_clusters()
         self._on_revoked()
         self.catalog.on_clusters_changed()
         self._on_polled(None)
 
+    def _keep_names_of_removed_clusters(self) -> None:
+        previous, self._clusters = self._clusters, list(self.connections.clusters.values())
+        for cluster in previous:
+            if cluster not in self._clusters:
+                names = set(cluster.released.entries)
+                if self._tenants.serves_catalog:
+                    copies = (copy for copies in cluster.copies.values() for copy in copies)
+                    names.update(name for copy in copies for name in Settings.FromString(copy.settings).common_names)
+                self._tenants.released.on_cluster_removed(cluster.id, names)
+
+    def _update_released(self) -> bool:
+        """Passes the clusters' released names to the tenants. Returns whether they have changed."""
+        lists = [cluster.released for cluster in self.connections.all]
+        self._tenants.released.set_lists([released.entries for released in lists])
+        is_full = any(len(released.entries) >= MAX_RELEASED for released in lists)
+        if is_full and self._is_first_worker and not self._has_logged_full_list:
+            self._logger.warn(FULL_LIST)
+        self._has_logged_full_list = is_full
+        previous, self._released_digests = self._released_digests, [one.digest for one in lists if one.digest]
+        return previous != self._released_digests
+
+    def _settle_removed_names(self) -> None:
+        """Forgets the names of the removed clusters that are back. Once all clusters are read, it logs the others."""
+        released, clusters = self._tenants.released, self.connections.clusters.values()
+        if released.on_cluster_read({cluster.id for cluster in clusters if cluster.has_been_read}):
+            self._callers.invalidate()
+        if self._is_first_worker and all(cluster.has_been_read or cluster.has_no_catalog for cluster in clusters):
+            if names := sorted(released.removed - self._logged_removed):
+                text = "denying removed names until the proxy restarts"
+                self._logger.warn(text, count=len(names), names=names[:LOGGED_NAMES])
+            self._logged_removed = released.removed
+
     def _on_revoked(self) -> None:
+        has_released_changed = self._update_released()
         revoked = frozenset[bytes]().union(*(cluster.revoked for cluster in self.connections.all))
         revoked_names = self.connections.home.revoked_names
-        if revoked != self._callers.revoked or revoked_names != self._tenants.revoked_names:
+        if has_released_changed or revoked != self._callers.revoked or revoked_names != self._tenants.revoked_names:
             self._callers.revoked = revoked
             self._tenants.revoked_names = revoked_names
             self._callers.invalidate()
@@ -148,6 +191,8 @@ class KeyspaceService:
         self.catalog.set_progress(knows_all_clusters=is_settled)
         if not self.dispatcher.has_started and is_settled and connections.has_polled_all:
             self.dispatcher.has_started = self._can_serve()
+        if names is None:
+            self._settle_removed_names()
         self.routes.update(names)
         self.dispatcher.retry_unidentified()
         if names is None:

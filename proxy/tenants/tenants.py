@@ -15,11 +15,15 @@ from kvorum.proxy.settings.namespaces_file import Limits, NamespacesFile, Tenant
 from kvorum.proxy.tenants.directory import Directory, Listing
 from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
+from kvorum.proxy.tenants.released import ReleasedNames
 from kvorum.proxy.tenants.shared_usage import SharedUsage, UsageRow
 from kvorum.proxy.tenants.shares import SharedRate, SharePool
 from kvorum.proxy.tenants.tenant import RATE_KINDS, Tenant
 
 NO_TENANT: Final = Status(Code.PERMISSION_DENIED, "no namespace is served to this caller")
+RELEASED: Final = Status(
+    Code.PERMISSION_DENIED, "kvorum: the caller's tenant has released its name, so no namespace is served to it"
+)
 REASSIGNED: Final = Status(Code.UNAVAILABLE, "the tenant of this caller has changed")
 OTHER_LINEAGE: Final = Status(
     Code.PERMISSION_DENIED, "kvorum: the client certificate was issued for another keyspace of this name"
@@ -52,6 +56,7 @@ class Tenants:
         """Its revocations also apply to the file's tenants, and without `serves_catalog`."""
         self.revoked_names: frozenset[str] = frozenset()
         """Those of the default keyspace."""
+        self.released = ReleasedNames()
         self.share_pools: Mapping[str, SharePool] = {}
         """By cluster."""
         self.is_loaded = not serves_catalog
@@ -66,16 +71,20 @@ class Tenants:
         self._unlisted: dict[str, KeyspaceTenant] = {}  # the same, for marks whose keyspace no catalog has
         self._checked_claims = 0
         self.has_prefix_tenants = False
+        self.has_had_prefix_tenants = False
+        """Their keys outlast them, so a reload must not open the default keyspace to the clients without a tenant."""
         self.on_change: Callable[[Collection[str] | None], None] = lambda _keyspaces: None
         """Gets the keyspaces whose clients may have another tenant, or None for all."""
 
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. Tenants that keep their name keep their usage."""
         previous, previous_by_user = self._by_name, self._by_user
+        previous_names = self._by_common_name.keys()
         self._by_name, self._by_user, self._by_common_name, self._by_authority = {}, {}, {}, {}
         self._default = None
         scopes = {tenant: (tenant.keyspace, tenant.namespace) for tenant in previous.values()}
         self.has_prefix_tenants = any(not entry.keyspace for entry in file.tenants)
+        self.has_had_prefix_tenants |= self.has_prefix_tenants
         for entry in file.tenants:
             tenant = self._by_name[entry.name] = self._tenant_for(entry, previous.get(entry.name))
             self._by_user.update(dict.fromkeys(entry.users, tenant))
@@ -83,6 +92,8 @@ class Tenants:
             self._by_authority.update(dict.fromkeys(entry.authorities, tenant))
             if entry.default:
                 self._default = tenant
+        users = self._by_user.keys()
+        self.released.on_reload(previous_names - self._by_common_name.keys(), previous_by_user.keys() - users, users)
         self._by_keyspace = {tenant.keyspace: tenant for tenant in self._by_name.values() if tenant.keyspace}
         removed = [tenant for name, tenant in previous.items() if name not in self._by_name]
         for tenant in removed:
@@ -160,7 +171,7 @@ class Tenants:
 
     @property
     def has_user_tenants(self) -> bool:
-        return bool(self._by_user)
+        return bool(self._by_user or self.released.removed_users)
 
     @property
     def serves_default_keyspace(self) -> bool:
@@ -169,14 +180,22 @@ class Tenants:
 
     @property
     def users(self) -> Iterable[str]:
-        return self._by_user.keys()
+        """The users whose tokens must be recognized."""
+        return chain(self._by_user, self.released.removed_users)
 
     def for_user(self, user: str) -> Tenant | None:
         """The tenant that lists this user, ignoring the default tenant."""
         return self._by_user.get(user)
 
     def is_tenant_certificate(self, common_name: str) -> bool:
-        return common_name in self._by_common_name or bool(self.directory.owners(Identity(COMMON_NAME, common_name)))
+        """Whether the name is a tenant's, or has been one."""
+        is_in_file = common_name in self._by_common_name or common_name in self._by_user
+        is_in_catalog = bool(self.directory.owners(Identity(COMMON_NAME, common_name)))
+        return is_in_file or is_in_catalog or self.is_released(common_name, common_name)
+
+    def is_released(self, user: str | None, common_name: str | None) -> bool:
+        """Whether a client that no tenant lists has had a tenant. It is then served nowhere."""
+        return user in self.released.removed_users or self.released.has_name(common_name)
 
     def find_keyspace_tenant(self, peer: Peer, authority: str | None, *, is_assigned: bool = False) -> Tenant | None:
         """The client's tenant, if that has a keyspace. Raises ApiError if the client must not be served at all."""
@@ -217,8 +236,8 @@ class Tenants:
     ) -> Tenant | None:
         """Matches by user, then certificate common name, then authority, then falls back to the default tenant.
 
-        Without an authority, only the first two count. A client that an unread catalog may claim gets None, unless it
-        `is_assigned`. Raises ApiError for an identity in the catalogs that cannot be served.
+        Without an authority, only the first two count, as they do for a released name. A client that an unread catalog
+        may claim gets None, unless it `is_assigned`. Raises ApiError for an identity in the catalogs that cannot be served.
         """
         if not (self._by_name or self.directory.listings):
             return None
@@ -228,7 +247,7 @@ class Tenants:
             tenant = self._by_user.get(user)
         if tenant is None and common_name is not None:
             tenant = self._by_common_name.get(common_name) or self._find_in_catalog(COMMON_NAME, common_name)
-        if authority is None:
+        if authority is None or (tenant is None and self.is_released(user, common_name)):
             return tenant
         if tenant is None and (is_loaded or common_name is None):
             lowered = authority.lower()

@@ -25,6 +25,7 @@ from kvorum.base.etcd_files.contents import (
     CATALOG_BUCKET,
     CATALOG_CREATED,
     CATALOG_ENTRY,
+    CATALOG_RELEASED,
     CATALOG_SETTINGS,
     V2_BUCKET,
     Buckets,
@@ -34,7 +35,7 @@ from kvorum.base.etcd_files.contents import (
 from kvorum.base.etcd_files.hashing import compacted_revision
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.pb.backup_pb2 import Base, BaseContents, Observation, Section
-from kvorum.pb.operator_pb2 import CatalogEntry, Changes, ClusterSettings, Description
+from kvorum.pb.operator_pb2 import CatalogEntry, Changes, ClusterSettings, Description, ReleasedNames
 from kvorum.tools.backup import layout
 from kvorum.tools.backup.interfaces import StoreFull
 from kvorum.tools.backup.layout import SEGMENT_BYTES
@@ -98,6 +99,7 @@ def _read_state(file: Buckets, described: Description, ms: int) -> Observation:
         all_leases=True,
         keyspaces_created=int.from_bytes(catalog.get(CATALOG_CREATED, b"")),
         cluster_settings=ClusterSettings.FromString(catalog[CATALOG_SETTINGS]) if CATALOG_SETTINGS in catalog else None,
+        released=ReleasedNames.FromString(catalog[CATALOG_RELEASED]) if CATALOG_RELEASED in catalog else None,
     )
 
 

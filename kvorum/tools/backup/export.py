@@ -191,6 +191,7 @@ def _cluster_buckets(
         {keyspace_id: entries[keyspace_id].SerializeToString() for keyspace_id in sorted(entries)},
         default.timeline.origin.SerializeToString(),
         default.state.cluster_settings.SerializeToString(),
+        default.state.released.SerializeToString(),
     )
     return cluster_file(
         _keyspace_rows(default, on_progress),

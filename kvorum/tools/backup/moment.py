@@ -24,7 +24,7 @@ from typing import Final
 from kvorum.base.etcd_files.hashing import MARK_BYTES, hash_rows
 from kvorum.pb.backup_pb2 import Hash, Observation, Section, Timeline
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
-from kvorum.pb.operator_pb2 import CatalogEntry, Changes, ClusterSettings, Users
+from kvorum.pb.operator_pb2 import CatalogEntry, Changes, ClusterSettings, ReleasedNames, Users
 from kvorum.tools.backup.interfaces import BackupError
 from kvorum.tools.source.operator_client import auth_version
 
@@ -87,7 +87,7 @@ class State:
     """A keyspace's compact revision, settings, users and leases, as the sum of the observations up to a moment.
 
     An observation that follows a base may have been made before its snapshot. So `apply` never lowers the compact
-    revision, the term, or the version of the settings or users.
+    revision, the term, or the version of the settings, released names or users.
     """
 
     def __init__(self) -> None:
@@ -95,6 +95,7 @@ class State:
         self.raft_term = self.keyspaces_created = 0
         self.entry = CatalogEntry()
         self.cluster_settings = ClusterSettings()
+        self.released = ReleasedNames()
         self.users = Users()
         self.leases: dict[int, int] = {}
         self.ttls: dict[int, int] = {}
@@ -113,6 +114,9 @@ class State:
         if observation.cluster_settings.version >= self.cluster_settings.version:
             is_changed |= observation.cluster_settings != self.cluster_settings
             self.cluster_settings.CopyFrom(observation.cluster_settings)
+        if observation.released.version > self.released.version:
+            is_changed = True
+            self.released.CopyFrom(observation.released)
         if observation.HasField("users") and auth_version(observation.users) >= auth_version(self.users):
             is_changed |= auth_version(observation.users) != auth_version(self.users)
             self.users.CopyFrom(observation.users)

@@ -19,12 +19,14 @@ from kvorum.pb.operator_pb2 import ClusterSettings, Description, Users
 from kvorum.tools.backup.writer import Writer
 from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
 from kvorum.tools.source.interfaces import Host, run_with_background
-from kvorum.tools.source.operator_client import auth_version
+from kvorum.tools.source.operator_client import OperatorClient, auth_version
 
 USERS_PAUSE_S: Final = 1.0
 LIST_LEASES_S: Final = 10.0
 LISTED_LEASES_PER_S: Final = 200
 """A list costs the member time in proportion to its length, so long ones are requested less often."""
+RELEASED_NAMES_PER_S: Final = 2000
+"""Each change records the whole list, so a long one is recorded less often."""
 
 
 class Observer:
@@ -43,6 +45,8 @@ class Observer:
         self._entry_version: tuple[int, int] | None = None
         self._cluster_settings = ClusterSettings()
         self._users_changed = asyncio.Event()
+        self._released_version = 0
+        self._released_changed = asyncio.Event()
         self.needs_base = False
         """Whether etcd's users have changed since the last base. Only a snapshot has their password hashes."""
         self._ttls: dict[int, int] = {}
@@ -80,6 +84,8 @@ class Observer:
             self._add(header.revision, ms).cluster_settings.CopyFrom(description.cluster_settings)
         if description.HasField("users") and self._has_other_users(description.users):
             self._users_changed.set()
+        if description.released_version > self._released_version:
+            self._released_changed.set()
 
     def on_base(self, state: Observation) -> None:
         """Notes the users and leases that a new base has stored."""
@@ -88,7 +94,9 @@ class Observer:
         self.needs_base = False
 
     async def run(self, source: Source) -> NoReturn:
-        await run_with_background(self._follow_users(source), self._follow_leases(source))
+        await run_with_background(
+            self._follow_users(source), self._follow_leases(source), self._follow_released(source)
+        )
 
     async def _follow_users(self, source: Source) -> NoReturn:
         while not source.describes_users:
@@ -102,6 +110,18 @@ class Observer:
             if not self._has_other_users(self._latest.users):
                 self._users_changed.clear()
             await asyncio.sleep(USERS_PAUSE_S)
+
+    async def _follow_released(self, source: Source) -> NoReturn:
+        """Records the cluster's released names after each change. Only its default keyspace reports one."""
+        while True:
+            await self._released_changed.wait()
+            assert isinstance(source, OperatorClient), "etcd has no released names"
+            released = await source.released_names()
+            self._add(self._latest.header.revision).released.CopyFrom(released.to_proto())
+            self._released_version = released.version
+            if self._latest.released_version <= released.version:
+                self._released_changed.clear()
+            await asyncio.sleep(max(USERS_PAUSE_S, len(released.entries) / RELEASED_NAMES_PER_S))
 
     async def look_up_leases(self, source: Source, ids: set[int], revision: int) -> None:
         """Records the TTLs of the leases that are new. An event names a lease, but not its TTL."""

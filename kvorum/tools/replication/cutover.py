@@ -316,6 +316,7 @@ class Cutover:
             started_at = self._now()
             await session.copy_users(source_state)
             await session.copy_cluster_settings(source_state)
+            await _copy_released_names(session, source_state)
             if not session.is_intact(await session.catch_up()) and verifications < MAX_ATTEMPTS:
                 verifications += 1
                 await session.verify()
@@ -339,6 +340,7 @@ class Cutover:
             await claim.send(Changes(leases=leases[start : start + LEASES_PER_WRITE]))
         await session.copy_users(final)
         await session.copy_cluster_settings(final)
+        await _copy_released_names(session, final)
         await session.compact(final.compact_revision)
         if not session.is_intact(final):
             await session.verify()
@@ -475,6 +477,11 @@ def _require_unfrozen(source: Source, source_state: Description) -> None:
         raise ReplicationError(
             f"etcd has a {AlarmType.Name(source_state.alarms[0].alarm)} alarm: resolve and disarm it"
         )
+
+
+async def _copy_released_names(session: ReplicationSession, source: Description) -> None:
+    if not await session.copy_released_names(source):
+        raise ReplicationError("upgrade the target first, or the source's released names reach its default keyspace")
 
 
 def _describe_source_change(source: Source, current: Description, replica: Description) -> str:

@@ -23,6 +23,7 @@ from kvorum.pb.operator_pb2 import Changes, ClusterSettings, Description, Progre
 from kvorum.tools.replication.checks import CheckedPair, compare_hashes, require_source
 from kvorum.tools.replication.claim import Claim
 from kvorum.tools.replication.pipeline import Pipeline, SharedBacklog
+from kvorum.tools.replication.released import copy_released
 from kvorum.tools.replication.spool import WatchSpool
 from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
 from kvorum.tools.source.interfaces import (
@@ -33,7 +34,7 @@ from kvorum.tools.source.interfaces import (
     run_with_background,
     with_retries,
 )
-from kvorum.tools.source.operator_client import auth_version
+from kvorum.tools.source.operator_client import OperatorClient, auth_version
 
 POLL_S: Final = 0.2
 """The interval between polls of the source, and therefore the resolution of the measured lag."""
@@ -106,6 +107,8 @@ class ReplicationSession:
         self._initial = self._latest = pair.source
         self._auth_version = auth_version(pair.replica.users)
         self._cluster_settings = pair.replica.cluster_settings
+        self._released_version = 0
+        """The version of the source's released names that this session has copied."""
         self._samples: deque[tuple[int, int]] = deque(maxlen=MAX_LAG_SAMPLES)
         """The revision and Unix time of each poll that the replica has not caught up with, oldest first."""
         self._now = asyncio.get_running_loop().time
@@ -121,7 +124,9 @@ class ReplicationSession:
 
     async def maintain(self) -> NoReturn:
         """Copies compactions, users and settings forever, and verifies the replica at first and after compactions."""
-        await run_with_background(self._follow_compactions(), self._follow_users(), self._follow_settings())
+        await run_with_background(
+            self._follow_compactions(), self._follow_users(), self._follow_settings(), self._follow_released_names()
+        )
 
     async def _follow_compactions(self) -> NoReturn:
         claim, not_before = self._claim, 0.0
@@ -167,6 +172,15 @@ class ReplicationSession:
             await self._wait_for_polls(lambda: self._lacks_settings(self._latest))
             if not await self.copy_cluster_settings(self._latest):
                 await asyncio.sleep(SETTINGS_RETRY_S)
+
+    async def _follow_released_names(self) -> NoReturn:
+        while True:
+            await self._wait_for_polls(lambda: self._lacks_released_names(self._latest))
+            is_copied = await self.copy_released_names(self._latest)
+            await asyncio.sleep(USERS_POLL_S if is_copied else SETTINGS_RETRY_S)
+
+    def _lacks_released_names(self, source: Description) -> bool:
+        return not self._claim.entry.name and source.released_version > self._released_version
 
     def _lacks_settings(self, source: Description) -> bool:
         """Returns whether the replica is a default keyspace that lacks one of the source cluster's settings."""
@@ -266,11 +280,28 @@ class ReplicationSession:
         try:
             self._cluster_settings = await self._claim.target.update_cluster(source.cluster_settings)
         except ReplicationError as error:
-            if error.status is None or error.status.code not in (Code.UNIMPLEMENTED, Code.FAILED_PRECONDITION):
+            if not _needs_upgrade(error):
                 raise
             self._host.log(f"Warning: the replica lacks the source's quota and retention: {error}")
             return False
         self._host.log("Copied the cluster's settings")
+        return True
+
+    async def copy_released_names(self, source: Description) -> bool:
+        """Gives the replica's cluster the source's released names. Returns False if its members are too old."""
+        if not self._lacks_released_names(source):
+            return True
+        assert isinstance(self._source, OperatorClient), "etcd has no released names"
+        released = await self._source.released_names()
+        try:
+            await copy_released(released, self._claim.target)
+        except ReplicationError as error:
+            if not _needs_upgrade(error):
+                raise
+            self._host.log(f"Warning: the replica lacks the source's released names: {error}")
+            return False
+        self._released_version = max(source.released_version, released.version)
+        self._host.log("Copied the released names")
         return True
 
     async def verify(self) -> None:
@@ -295,6 +326,11 @@ class ReplicationSession:
         progress.verified_compact_revision = progress.verified_hash = 0  # MergeFrom does not copy zeros.
         progress.MergeFrom(match)
         self._host.log(f"Verified revision {match.verified_revision}: HashKV {match.verified_hash}")
+
+
+def _needs_upgrade(error: ReplicationError) -> bool:
+    """Returns whether a change of the cluster has failed because one of its members is too old."""
+    return error.status is not None and error.status.code in (Code.UNIMPLEMENTED, Code.FAILED_PRECONDITION)
 
 
 async def follow_claimed(

@@ -12,13 +12,17 @@ its callers decide when to freeze, promote or delete.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import batched
 from typing import Any, Final, Literal
 
 from kvorum import errors
 from kvorum.base.protocol import methods
+from kvorum.base.protocol.released_names import PAGE_NAMES, ReleasedList, read_released
 from kvorum.base.tenancy.tenant_settings import UNSUPPORTED, has_tenant_settings
 from kvorum.client.api import Method
+from kvorum.client.keyspace import LIST
 from kvorum.pb.operator_pb2 import (
     Attempt,
     CatalogEntry,
@@ -26,10 +30,12 @@ from kvorum.pb.operator_pb2 import (
     ClusterSettings,
     DescribeRequest,
     Description,
+    EditReleasedNames,
     EditRevocationsRequest,
     EnableIdentitiesRequest,
     EnableRevokedNamesRequest,
     IdentitiesResponse,
+    ReleasedName,
     ReplicateRequest,
     UpdateClusterRequest,
     Users,
@@ -164,6 +170,25 @@ class OperatorClient:
         text = "the cluster's settings require kvorum members of release 0.33.0 or later, reached without a proxy"
         updated: Description = await self._call_if_supported(UPDATE_CLUSTER, request, text)
         return updated.cluster_settings
+
+    async def released_names(self) -> ReleasedList:
+        """Returns the cluster's released names. Only the default keyspace has this method and the next."""
+        try:
+            return await read_released(
+                lambda request: with_retries(partial(self._connection.call, LIST, request)), ReleasedList()
+            )
+        except ValueError as error:
+            raise TransientError(str(error)) from None
+
+    async def edit_released_names(self, *, add: Sequence[ReleasedName] = (), lift: Sequence[str] = ()) -> None:
+        """Lifts and then adds released names, in as many requests as that takes."""
+        text = "released names require kvorum members of release 0.37.0 or later, reached without a proxy"
+        edits = [EditReleasedNames(lift=names) for names in batched(lift, PAGE_NAMES, strict=False)]
+        edits += [EditReleasedNames(add=entries) for entries in batched(add, PAGE_NAMES, strict=False)]
+        for edit in edits:
+            updated = await self._call_if_supported(UPDATE_CLUSTER, UpdateClusterRequest(released=edit), text)
+            if not updated.HasField("released_version"):
+                raise ReplicationError(text, errors.Status(errors.Code.UNIMPLEMENTED, text))
 
     async def _call_if_supported(self, method: Method[Any, Any], request: Any, unsupported_text: str) -> Any:
         try:

@@ -128,6 +128,10 @@ class ClusterState:
 
     def _update_settings(self, body: bytes) -> bytes:
         request, before = UpdateClusterRequest.FromString(body), self.settings
+        if request.HasField("released"):
+            released = self._keyspaces.released
+            released.edit(request.released)
+            return self._store.header() + Description(released_version=released.list.version).SerializeToString()
         self.settings = settings.updated(before, request)
         if self.settings != before:
             self._context.require_format(SETTINGS_FORMAT)

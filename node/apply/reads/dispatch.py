@@ -504,6 +504,7 @@ class ReadDispatcher(SlicedReads):
         if keyspace is self._machine.default:
             response.origin.CopyFrom(self._machine.cluster.read_origin())
             response.cluster_settings.MergeFrom(self._machine.cluster.settings)
+            response.released_version = self._machine.keyspaces.released.list.version
             response.members_enabling_auth.extend(self._machine.cluster.members_enabling_auth())
             if DescribeRequest.FromString(body).v2:
                 response.v2.CopyFrom(self._machine.cluster.v2_summary())

@@ -41,8 +41,8 @@ from kvorum.tools.source.operator_client import OperatorClient
 _CONFLICTING: Final = ("source-keyspace", "stop-source", "keep-leases", *(flag.name for flag in SETTINGS))
 
 UNLISTED_TARGET = (
-    "Warning: at a proxy that does not list the target cluster, the common names and authorities of a moved keyspace "
-    "may reach the default keyspace."
+    "Warning: at a proxy that does not list the target cluster, a client that selects a moved keyspace only by "
+    "its authority reaches the default keyspace."
 )
 
 

@@ -6,8 +6,7 @@ import asyncio
 import os
 import random
 import re
-import shlex
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -25,6 +24,7 @@ from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_co
 from kvorum.ctl.subcommands.copying.replica_shell import command_line
 from kvorum.ctl.subcommands.tenants.own_status import read_own_status
 from kvorum.ctl.subcommands.tenants.proxies import move_check
+from kvorum.ctl.subcommands.tenants.released import report_released, warn_unless_released
 from kvorum.ctl.subcommands.tenants.tenant_flags import LIMITS, settings_from_flags, tenant_fields
 from kvorum.ctl.text.replica_status import format_status, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
@@ -204,7 +204,7 @@ async def update(context: OperatorContext) -> None:
         raise CommandFailed("specify --quota or another setting to change", EXIT_BAD_ARGUMENTS)
     entry = (await context.keyspaces.find(_name_argument(context))).entry
     settings = await edit_settings(context, entry, lambda old: old.CopyFrom(settings_from_flags(context, old)))
-    _warn_released(context, [name for name in entry.settings.common_names if name not in settings.common_names])
+    await report_released(context, [name for name in entry.settings.common_names if name not in settings.common_names])
     fields = _fields(context, await context.keyspaces.open(entry).peek())
     if "quota" in context.flags.changed and 0 < settings.quota_bytes <= fields["used_bytes"]:
         text = "Warning: the keyspace already holds {size}, so with a quota of {quota} it rejects writes (NOSPACE)."
@@ -236,7 +236,7 @@ async def delete(context: OperatorContext) -> None:
     await context.keyspaces.delete(chosen[0].entry)
     if chosen[0].entry.state in SERVING:  # otherwise the names belong to another copy
         await context.keyspaces.delete_tombstones(name)  # from before it came back by a cutover or an import
-        _warn_released(context, chosen[0].entry.settings.common_names)
+        await report_released(context, chosen[0].entry.settings.common_names)
     context.session.write(f"Keyspace {name} deleted\n")
 
 
@@ -250,15 +250,6 @@ async def _keep_name_reserved(context: OperatorContext, moved: CatalogEntry) -> 
         context.host.log(
             f"Warning: cannot record that the keyspace has moved away: {error}. Remove it from this cluster's file, "
             "or `cluster apply` creates an empty one."
-        )
-
-
-def _warn_released(context: OperatorContext, common_names: Iterable[str]) -> None:
-    for name in common_names:
-        context.host.log(
-            f"Warning: the common name {quoted(name)} now reaches the default keyspace, where this keyspace's "
-            f"revocations do not apply. To deny it, run `kvorumctl certificate revoke --name={shlex.quote(name)}` "
-            "without --keyspace, in the cluster of the proxies' default keyspace."
         )
 
 
@@ -351,7 +342,9 @@ async def move(context: OperatorContext) -> None:
         context.show(f"Keyspace {name} stays at its source\n", _fields(context, await context.keyspaces.find(name)))
         return
     moved = await mover.run(keep_source=context.flags["keep-source"])
-    if moved.entry.settings.common_names or moved.entry.settings.authorities:
+    if not context.flags["keep-source"]:  # A retired copy still has its names.
+        await warn_unless_released(context, moved.entry.settings.common_names)
+    if moved.entry.settings.authorities:
         context.host.log(replica_all.UNLISTED_TARGET)
     pause = "" if mover.pause_s is None else f"; writes paused for {mover.pause_s:.3f} s"
     text = f"Keyspace {name} moved at revision {moved.header.revision}, epoch {moved.entry.epoch}{pause}\n"

@@ -133,7 +133,7 @@ def prefixed(host: Host, name: str) -> Host:
 def _position(copy: Description) -> tuple[object, ...]:
     """Returns the fields of a source's description whose change a replication session must learn of."""
     entry = copy.entry
-    versions = auth_version(copy.users), copy.cluster_settings.version
+    versions = auth_version(copy.users), copy.cluster_settings.version, copy.released_version
     return copy.header.revision, copy.compact_revision, versions, entry.state, entry.epoch
 
 
