@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from kvorum.client.leases import AsyncLease
     from kvorum.client.operations import Condition, Delete, Get, Key, Operation, Put, Txn, exists, missing
     from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
+    from kvorum.client.recipes.contents import LiveSnapshot
     from kvorum.client.recipes.live import AsyncLive
     from kvorum.client.recipes.locks import AsyncLock, AsyncTerm, Contender, LockInfo
     from kvorum.client.recipes.mirror import AsyncMirror
@@ -84,11 +85,11 @@ __all__ = [
     "AsyncService", "AsyncTerm", "AsyncWatch", "AsyncWatchReplies", "Attempt", "AuthError", "Barrier", "Busy", "Change",
     "Client", "ClientLimits", "Closed", "Compacted", "Condition", "Conflict", "Contender", "Corrupt", "Delete",
     "Deleted", "Done", "DoubleBarrier", "EtcdError", "Event", "FutureRevision", "Get", "Instances", "InvalidRequest",
-    "Key", "KeyValue", "Keyspace", "KeyspaceSettings", "Lease", "LeaseInfo", "LeaseNotFound", "Live", "Lock",
-    "LockError", "LockInfo", "LockLost", "LockTimeout", "LoginFailed", "Member", "Mirror", "NoSpace", "NotLeader",
-    "Operation", "Page", "Permission", "PermissionDenied", "PriorityQueue", "Put", "Queue", "Refused", "Registration",
-    "RolledBack", "Service", "Snapshot", "Status", "StoreHash", "Term", "Timeout", "Txn", "Unavailable", "Watch",
-    "WatchReplies", "Written", "exists", "missing",
+    "Key", "KeyValue", "Keyspace", "KeyspaceSettings", "Lease", "LeaseInfo", "LeaseNotFound", "Live", "LiveSnapshot",
+    "Lock", "LockError", "LockInfo", "LockLost", "LockTimeout", "LoginFailed", "Member", "Mirror", "NoSpace",
+    "NotLeader", "Operation", "Page", "Permission", "PermissionDenied", "PriorityQueue", "Put", "Queue", "Refused",
+    "Registration", "RolledBack", "Service", "Snapshot", "Status", "StoreHash", "Term", "Timeout", "Txn", "Unavailable",
+    "Watch", "WatchReplies", "Written", "exists", "missing",
 ]  # fmt: skip
 
 __version__: Final = "0.37.0"
@@ -111,6 +112,7 @@ _MODULES: Final = {
     "kvorum.client.recipes.registration": "AsyncRegistration",
     "kvorum.client.leases": "AsyncLease",
     "kvorum.client.recipes.live": "AsyncLive",
+    "kvorum.client.recipes.contents": "LiveSnapshot",
     "kvorum.client.recipes.barriers": "AsyncBarrier AsyncDoubleBarrier",
     "kvorum.client.recipes.mirror": "AsyncMirror",
     "kvorum.client.recipes.queues": "AsyncPriorityQueue AsyncQueue",

@@ -1,6 +1,6 @@
 """The blocking wrappers of barriers, queues, live prefixes, services, mirrors and STM."""
 
-from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import AsyncIterator, Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from functools import partial, wraps
 from typing import Any, Concatenate, Self
 
@@ -12,6 +12,7 @@ from kvorum.client.exceptions import Compacted
 from kvorum.client.interfaces import Timeout
 from kvorum.client.interrupts import Undo
 from kvorum.client.recipes.barriers import AsyncBarrier, AsyncDoubleBarrier
+from kvorum.client.recipes.contents import LiveSnapshot
 from kvorum.client.recipes.feed import Feed
 from kvorum.client.recipes.live import AsyncLive
 from kvorum.client.recipes.mirror import AsyncMirror
@@ -107,7 +108,7 @@ class Live(_Wrapper[AsyncLive], Scoped, Mapping[Text, KeyValue]):
 
     It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again. If its
     updates fail permanently, as after a revoked permission, reading it raises that error. In a forked child it catches
-    up at its first use.
+    up at its first use. Each read shows one revision, and `snapshot` keeps one for several reads.
     """
 
     @property
@@ -132,6 +133,14 @@ class Live(_Wrapper[AsyncLive], Scoped, Mapping[Text, KeyValue]):
 
     def __contains__(self, key: object) -> bool:
         return key in self._resumed()
+
+    def snapshot(self) -> LiveSnapshot:
+        """A copy of the contents at one revision, which it has as `revision`."""
+        return self._resumed().snapshot()
+
+    def keys(self) -> KeysView[bytes]:
+        """A copy, like `items`."""
+        return self._resumed().keys()
 
     def items(self) -> ItemsView[bytes, KeyValue]:
         """A copy, so that a key may be deleted during the iteration."""

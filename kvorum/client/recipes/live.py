@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -16,6 +16,7 @@ from kvorum.client.calls.kv import iter_pages
 from kvorum.client.core import Core
 from kvorum.client.exceptions import Busy, Closed, Compacted, EtcdError, FutureRevision, Refused, Timeout, Unavailable
 from kvorum.client.interrupts import Undo
+from kvorum.client.recipes.contents import Changes, Contents, LiveSnapshot
 from kvorum.client.recipes.driver import RetryingReads
 from kvorum.client.recipes.freshness import Freshness
 from kvorum.client.requests import key_range_of
@@ -34,13 +35,14 @@ class AsyncLive(Mapping[Text, KeyValue]):
     """A read-only mapping of a prefix, which a watch keeps current within `async with`: `cfg["cfg/mode"].text`.
 
     It survives lost connections. After a compaction or a rollback of the cluster it reads all keys again. If its
-    updates fail permanently, as after a revoked permission, reading it raises that error.
+    updates fail permanently, as after a revoked permission, reading it raises that error. Each read shows one revision,
+    and `snapshot` keeps one for several reads.
     """
 
     def __init__(self, core: Core, prefix: Text) -> None:
         self._core = core
         self._range = key_range_of(prefix=prefix)
-        self._items: dict[bytes, KeyValue] = {}
+        self._contents = Contents({}, 0)
         self._task: asyncio.Task[None] | None = None
         self._changed = asyncio.Event()
         """Set and replaced at each change."""
@@ -71,24 +73,35 @@ class AsyncLive(Mapping[Text, KeyValue]):
     # As a mapping. Keys go in as text or bytes, and come out as bytes.
 
     def __getitem__(self, key: Text) -> KeyValue:
-        return self._readable()[to_bytes(key)]
+        encoded = to_bytes(key)
+        if (item := self._readable().get(encoded)) is None:
+            raise KeyError(encoded)
+        return item
 
     def __iter__(self) -> Iterator[bytes]:
-        return iter(list(self._readable()))
+        return iter(self.snapshot())
 
     def __len__(self) -> int:
         return len(self._readable())
 
     def __contains__(self, key: object) -> bool:
-        return isinstance(key, str | bytes) and to_bytes(key) in self._readable()
+        return isinstance(key, str | bytes) and self._readable().get(to_bytes(key)) is not None
+
+    def snapshot(self) -> LiveSnapshot:
+        """A copy of the contents at one revision, which it has as `revision`."""
+        return self._readable().snapshot()
+
+    def keys(self) -> KeysView[bytes]:
+        """A copy, like `items`."""
+        return self.snapshot().keys()
 
     def items(self) -> ItemsView[bytes, KeyValue]:
         """A copy, so that a key may be deleted during the iteration."""
-        return self._readable().copy().items()
+        return self.snapshot().items()
 
     def values(self) -> ValuesView[KeyValue]:
         """A copy, like `items`."""
-        return self._readable().copy().values()
+        return self.snapshot().values()
 
     async def open(self) -> Self:
         """Read all keys and start the watch. In a forked child, resume it."""
@@ -124,13 +137,13 @@ class AsyncLive(Mapping[Text, KeyValue]):
     ) -> None:
         await self._exit(None)
 
-    def _readable(self) -> dict[bytes, KeyValue]:
+    def _readable(self) -> Contents:
         forks.check()
         if self._must_resume:
             raise Refused("the live prefix was opened before a fork: await its open() again", Code.FAILED_PRECONDITION)
         if self._error is not None and not isinstance(self._error, Closed):
             raise self._error.with_traceback(None)
-        return self._items
+        return self._contents
 
     async def _enter(self, block: Undo) -> None:
         await self._open(Undo())
@@ -209,8 +222,8 @@ class AsyncLive(Mapping[Text, KeyValue]):
 
     def _replace(self, items: dict[bytes, KeyValue], revision: int, sent_at: float, *, is_poll: bool = False) -> int:
         """`is_poll`: no history was lost, so equal contents are not reported as a change."""
-        is_same = is_poll and revision >= self.revision and items == self._items
-        self._items = items
+        is_same = is_poll and revision >= self.revision and items.items() == self._contents.snapshot().items()
+        self._contents = Contents(items, self.revision if is_same else revision)
         self._freshness.on_listed(revision, sent_at)
         if revision <= self.revision and not is_same:
             self._reloads += 1
@@ -244,13 +257,10 @@ class AsyncLive(Mapping[Text, KeyValue]):
             while True:
                 reply = await watch.next()
                 self._backoff_s = 0.0
-                for event in reply.events:
-                    if event.type == mvcc.Event.DELETE:
-                        self._items.pop(event.kv.key, None)
-                    else:
-                        self._items[event.kv.key] = values.key_value_from_proto(event.kv)
                 if reply.events:
-                    self._notify_waiters(reply.events[-1].kv.mod_revision)
+                    revision = reply.events[-1].kv.mod_revision
+                    self._contents.update(_changes_in(reply), revision)
+                    self._notify_waiters(revision)
                 self._freshness.on_response(self.revision if reply.events else reply.header.revision)
         finally:
             checking.cancel()
@@ -260,3 +270,10 @@ class AsyncLive(Mapping[Text, KeyValue]):
         self.revision, self._must_resume = revision, False
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()
+
+
+def _changes_in(reply: rpc.WatchResponse) -> Changes:
+    return {
+        event.kv.key: None if event.type == mvcc.Event.DELETE else values.key_value_from_proto(event.kv)
+        for event in reply.events
+    }

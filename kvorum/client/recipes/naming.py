@@ -37,6 +37,9 @@ class Address:
 class Instances(dict[Any, Address]):  # with bytes, type checkers would reject `"a" in instances`
     """A service's instances by name. Lookups accept `str` or `bytes`; iteration yields `bytes`."""
 
+    revision: int = 0
+    """The service had exactly these instances at this revision."""
+
     def __getitem__(self, name: Text) -> Address:
         return super().__getitem__(to_bytes(name))
 
@@ -77,7 +80,7 @@ class AsyncService:
 
     async def instances(self, *, timeout: Timeout = ...) -> Instances:
         """The registered instances, by name."""
-        return Instances((await self._list_instances(self._core, timeout))[0])
+        return _instances_at(*await self._list_instances(self._core, timeout))
 
     def watch(self) -> AsyncIterator[Instances]:
         """Yield all instances now, and again after each change."""
@@ -85,7 +88,7 @@ class AsyncService:
 
     async def _watch(self) -> AsyncGenerator[Instances]:
         instances, revision = await self._list_instances(self._core, ...)
-        yield Instances(instances)
+        yield _instances_at(instances, revision)
         while True:
             range_start, range_end = key_range_of(prefix=self._prefix)
             replies = AsyncWatchReplies(
@@ -97,13 +100,14 @@ class AsyncService:
             try:
                 while True:
                     for event in (await replies.next()).events:
+                        revision = event.kv.mod_revision
                         name = event.kv.key.removeprefix(self._prefix)
                         address = parse_address(event.kv.value) if event.type == mvcc.Event.PUT else None
                         if address is None:
                             instances.pop(name, None)
                         else:
                             instances[name] = address
-                    yield Instances(instances)
+                    yield _instances_at(instances, revision)
             except (Compacted, Busy) as error:
                 is_polling = isinstance(error, Busy)
             finally:
@@ -113,7 +117,7 @@ class AsyncService:
             previous = instances
             instances, revision = await self._list_instances(RetryingReads(self._core), ...)
             if not is_polling or instances != previous:
-                yield Instances(instances)
+                yield _instances_at(instances, revision)
 
     async def _list_instances(self, core: Core, timeout: Timeout) -> tuple[dict[bytes, Address], int]:
         range_start, range_end = key_range_of(prefix=self._prefix)
@@ -122,6 +126,12 @@ class AsyncService:
         )
         parsed = {item.key.removeprefix(self._prefix): parse_address(item.value) for item in page.items}
         return {name: address for name, address in parsed.items() if address is not None}, page.revision
+
+
+def _instances_at(addresses: dict[bytes, Address], revision: int) -> Instances:
+    instances = Instances(addresses)
+    instances.revision = revision
+    return instances
 
 
 def _format_address(address: str, metadata: Any) -> str:
