@@ -9,9 +9,10 @@ import ssl
 import threading
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.base.net.http import Connection
+from kvorum.base.protocol import epochs
 from kvorum.base.runtime.exit import PermanentFailure
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.tls import HTTP1_ALPN, Reloadable, ReloadingContext, UnusableFile, client_context
@@ -23,7 +24,7 @@ from kvorum.gateway.clusters import Clusters, Readiness
 from kvorum.gateway.config import GatewayConfig
 from kvorum.gateway.wakeup import Wakeup
 
-PATH: Final = "/health?exclude=NOSPACE"
+PATH: Final = f"/health?exclude=NOSPACE&{epochs.QUERY}=true"
 """A full cluster still serves reads, and the deletes that free space."""
 
 TIMEOUT_S: Final = 2.0
@@ -31,8 +32,15 @@ TIMEOUT_S: Final = 2.0
 MAX_BODY_BYTES: Final = 1024
 
 
-def probe(connection: http.client.HTTPConnection) -> tuple[Readiness, str]:
-    """A member's readiness, and the reason unless it is ready. The connection stays open if possible."""
+class Result(NamedTuple):
+    readiness: Readiness
+    reason: str
+    """Empty if the member is ready."""
+    epoch: epochs.Epoch | None = None
+
+
+def probe(connection: http.client.HTTPConnection) -> Result:
+    """Probes a member. The connection stays open if possible."""
     reused = connection.sock is not None
     try:
         connection.request("GET", PATH)
@@ -44,13 +52,14 @@ def probe(connection: http.client.HTTPConnection) -> tuple[Readiness, str]:
         connection.close()
         if reused and not isinstance(error, TimeoutError):
             return probe(connection)  # the member may have closed an idle connection
-        return Readiness.FAILING, str(error)
+        return Result(Readiness.FAILING, str(error))
+    epoch = epochs.parse_epoch(response.getheader(epochs.HEADER, ""))
     if response.status == http.client.OK:
-        return Readiness.READY, ""
+        return Result(Readiness.READY, "", epoch)
     for status in NOT_ACTIVE:
         if status.message in body:
-            return Readiness.INACTIVE, status.message
-    return Readiness.FAILING, f"status {response.status}: {body}"
+            return Result(Readiness.INACTIVE, status.message, epoch)
+    return Result(Readiness.FAILING, f"status {response.status}: {body}", epoch)
 
 
 def probe_connections(config: GatewayConfig, endpoints: Sequence[Endpoint], log: Logger) -> list[Connection]:
@@ -87,7 +96,8 @@ class Prober:
         self._members = members
         self._addresses = [str(Endpoint(member.host, member.port)) for member in members]
         self._logged = [Readiness.UNKNOWN] * len(members)
-        self._results: deque[tuple[int, Readiness, str]] = deque()
+        self._results: deque[tuple[int, Readiness, str, epochs.Epoch | None]] = deque()
+        self._has_logged_superseded = False
         self._intervals_s = [clusters.probe_interval_s(index) for index in range(len(members))]
         self._wakeups = [threading.Event() for _ in members]
         for index, member in enumerate(members):
@@ -98,15 +108,15 @@ class Prober:
         for index, address in addresses.items():
             self._members[index].dial_host = address
 
-    def results(self) -> Iterator[tuple[int, Readiness, str]]:
+    def results(self) -> Iterator[tuple[int, Readiness, str, epochs.Epoch | None]]:
         self._loop_wakeup.clear()
         while self._results:
             yield self._results.popleft()
 
-    def report(self, index: int, readiness: Readiness, reason: str) -> bool:
+    def report(self, index: int, readiness: Readiness, reason: str, epoch: epochs.Epoch | None) -> bool:
         """Record and log a result, and reschedule the probes. Returns whether the other cluster has come into use."""
         clusters = self.clusters
-        switched = clusters.report(index, readiness)
+        switched = clusters.report(index, readiness, epoch)
         if readiness is not self._logged[index]:
             self._logged[index] = readiness
             if readiness is Readiness.READY:
@@ -116,6 +126,10 @@ class Prober:
                 log_at_level("endpoint is not ready", address=self._addresses[index], reason=reason)
         if switched:
             self._log.warn("switched to the other cluster", endpoints=[self._addresses[i] for i in clusters.current])
+        is_old_source = readiness is Readiness.READY and index not in clusters.current and clusters.is_other_superseded
+        if is_old_source and not self._has_logged_superseded:
+            self._log.warn(epochs.SUPERSEDED, address=self._addresses[index])
+        self._has_logged_superseded = clusters.is_other_superseded and (is_old_source or self._has_logged_superseded)
         for member, previous_s in enumerate(self._intervals_s):
             self._intervals_s[member] = clusters.probe_interval_s(member)
             if self._intervals_s[member] < previous_s:

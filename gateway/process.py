@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.base.cli.greeting import greet
 from kvorum.base.net.listeners import listen_tcp
+from kvorum.base.protocol.epochs import Epoch
 from kvorum.base.runtime.collector import Collector
 from kvorum.base.runtime.fd_limits import FdMonitor, raise_fd_limit
 from kvorum.base.runtime.systemd import notify_ready, notify_stopping
@@ -283,12 +284,11 @@ class Gateway:
                 self._on_readiness(index, Readiness.FAILING, dial_error_text(target.address, state.endpoint.port, code))
             self._dial_backend(client, tried)
 
-    def _on_readiness(self, index: int, readiness: Readiness, reason: str) -> None:
+    def _on_readiness(self, index: int, readiness: Readiness, reason: str, epoch: Epoch | None = None) -> None:
         assert self._prober is not None
-        if self._prober.report(index, readiness, reason):
+        if self._prober.report(index, readiness, reason, epoch):
             self._relay.close_all()
-        if readiness is Readiness.READY:
-            self._release_held()
+        self._release_held()
 
     def _release_held(self) -> None:
         """Connect the clients that have waited for a ready member, if there is one."""

@@ -146,3 +146,29 @@ class CheckWatchesResponse(_message.Message):
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[CheckWatchesResponse.Result]
     def __init__(self, results: _Optional[_Iterable[_Union[CheckWatchesResponse.Result, _Mapping[str, object]]]] = ...) -> None: ...
+
+class EpochCheckRequest(_message.Message):
+    __slots__ = ("service", "reports_epoch")
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_EPOCH_FIELD_NUMBER: _ClassVar[int]
+    service: str
+    reports_epoch: bool
+    def __init__(self, service: _Optional[str] = ..., reports_epoch: _Optional[bool] = ...) -> None: ...
+
+class EpochCheckResponse(_message.Message):
+    __slots__ = ("status", "lineage", "epoch")
+    class Status(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        UNKNOWN: _ClassVar[EpochCheckResponse.Status]
+        SERVING: _ClassVar[EpochCheckResponse.Status]
+        NOT_SERVING: _ClassVar[EpochCheckResponse.Status]
+    UNKNOWN: EpochCheckResponse.Status
+    SERVING: EpochCheckResponse.Status
+    NOT_SERVING: EpochCheckResponse.Status
+    STATUS_FIELD_NUMBER: _ClassVar[int]
+    LINEAGE_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    status: EpochCheckResponse.Status
+    lineage: int
+    epoch: int
+    def __init__(self, status: _Optional[_Union[EpochCheckResponse.Status, str]] = ..., lineage: _Optional[int] = ..., epoch: _Optional[int] = ...) -> None: ...

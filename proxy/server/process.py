@@ -135,6 +135,7 @@ class Proxy:
             self.services.siblings.look_up_aliases()
         async with asyncio.TaskGroup() as tasks:  # early clients wait in the accept queue
             tasks.create_task(self.upstream.search.choose_first_endpoint())
+            tasks.create_task(self._keyspaces.connections.home.prober.epochs.read_all())
             tasks.create_task(self._keyspaces.catalog.wait_for_first_polls())
         self._serve_socket(self.server, worker.clients, self._listen_tls)
         if self._config.shed_after_s:

@@ -92,11 +92,22 @@ class Endpoints:
         self._service: dict[Endpoint, ServiceLevel] = {}
         """The service level of each unhealthy endpoint that has been probed."""
         self._failures = 0
+        self._excluded: frozenset[Endpoint] = frozenset()
         self.current = choose(list(self._health))
 
     @property
     def all(self) -> list[Endpoint]:
         return list(self._health)
+
+    @property
+    def usable(self) -> list[Endpoint]:
+        """The endpoints that may get calls: all but the excluded ones, unless no other remains."""
+        return [endpoint for endpoint in self._health if endpoint not in self._excluded] or self.all
+
+    def exclude(self, endpoints: frozenset[Endpoint]) -> bool:
+        """Replaces the endpoints that are not used even while they serve and no other does."""
+        self._excluded = endpoints
+        return self.current not in self.usable and self._select_best()
 
     def health(self, endpoint: Endpoint) -> Health:
         return self._health[endpoint]
@@ -111,7 +122,7 @@ class Endpoints:
             return False
         self._health[endpoint] = Health.UP
         self._service.pop(endpoint, None)
-        if self._health[self.current] in (Health.UNHEALTHY, Health.DOWN):
+        if self._health[self.current] in (Health.UNHEALTHY, Health.DOWN) and endpoint in self.usable:
             return self._select_best()
         return False
 
@@ -127,11 +138,13 @@ class Endpoints:
         if endpoint not in self._health or (self._health[endpoint] is Health.DOWN and service is ServiceLevel.NONE):
             return False
         self._health[endpoint], self._service[endpoint] = Health.UNHEALTHY, service
-        current_level, best = self._service.get(self.current), max(self._service.values())
+        usable = self.usable
+        current_level = self._service.get(self.current)
+        best = max(self._service.get(other, ServiceLevel.NONE) for other in usable)
         if (
             current_level is None
             or current_level == best
-            or {Health.UP, Health.UNKNOWN}.intersection(self._health.values())
+            or {Health.UP, Health.UNKNOWN}.intersection(self._health[other] for other in usable)
         ):
             return False
         # Older results may predate an election, so only a new one displaces an endpoint that still responds.
@@ -148,7 +161,7 @@ class Endpoints:
         return endpoint == self.current and self._select_best()
 
     def use(self, endpoint: Endpoint) -> bool:
-        if endpoint == self.current or endpoint not in self._health:
+        if endpoint == self.current or endpoint not in self.usable:
             return False
         self.current = endpoint
         return True
@@ -168,14 +181,14 @@ class Endpoints:
     def _select_best(self) -> bool:
         """Prefers a healthy endpoint, then an unknown one, then an unhealthy one, then the one that failed longest
         ago."""
-        previous = self.current
+        previous, usable = self.current, self.usable
         for preferred in (Health.UP, Health.UNKNOWN, Health.UNHEALTHY):
-            candidates = [endpoint for endpoint, health in self._health.items() if health is preferred]
+            candidates = [endpoint for endpoint in usable if self._health[endpoint] is preferred]
             if candidates:
                 best = max(self._service.get(candidate, ServiceLevel.NONE) for candidate in candidates)
                 self.current = self._choose(
                     [candidate for candidate in candidates if self._service.get(candidate, ServiceLevel.NONE) is best]
                 )
                 return self.current != previous
-        self.current = min(self._health, key=lambda endpoint: self._failure_order[endpoint])
+        self.current = min(usable, key=lambda endpoint: self._failure_order[endpoint])
         return self.current != previous

@@ -16,6 +16,7 @@ from kvorum import errors
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE, SERIALIZABLE_PROBE
 from kvorum.base.upstream.endpoints import Endpoint, Health, ServiceLevel
+from kvorum.base.upstream.epoch_probes import EpochProbes
 from kvorum.base.upstream.health import is_healthy_status, probe
 from kvorum.base.upstream.stall import CONFIRM_TICKS, FAILED_TICKS, HEARTBEAT_TICKS, TICK_S, Stall
 from kvorum.base.upstream.upstream import Upstream
@@ -46,6 +47,9 @@ class HealthProber:
     def __init__(self, upstream: Upstream) -> None:
         self.unreachable_ticks = 0
         """Since the last input from any member."""
+        self.epochs = EpochProbes(upstream)
+        self.on_auth_required: Callable[[], None] = lambda: None
+        """Called whenever a probe is rejected for lack of a login."""
         self._upstream = upstream
         self._ticks = self._unserved_ticks = 0
         self._channel = upstream.channel(upstream.endpoints.current)
@@ -131,7 +135,7 @@ class HealthProber:
             self._received_at, self.unreachable_ticks = channel.received_at, 0
 
     def _may_switch_to(self, alternative: _Alternative) -> bool:
-        is_known = alternative.endpoint in self._upstream.endpoints.all
+        is_known = alternative.endpoint in self._upstream.endpoints.usable
         is_confirmed = self._ticks >= alternative.since_tick + CONFIRM_TICKS
         return is_confirmed and is_known and alternative.channel.connected
 
@@ -148,6 +152,8 @@ class HealthProber:
             if self._timer is None:
                 return
             self._note_input(channel)
+            if text == errors.USER_EMPTY.message:
+                self.on_auth_required()
             if text in NOT_ACTIVE_MESSAGES:
                 done(ServiceLevel.FULL if self._upstream.serves_any_keyspace else ServiceLevel.INACTIVE, text)
             elif is_healthy_status(code, text) and text != errors.LEADER_CHANGED.message and channel.connected:
@@ -184,7 +190,7 @@ class HealthProber:
         if self._alternative is not None:
             candidates = [(self._alternative.endpoint, self._alternative.channel)]
         else:
-            others = [endpoint for endpoint in endpoints.all if endpoint != endpoints.current]
+            others = [endpoint for endpoint in endpoints.usable if endpoint != endpoints.current]
             candidates = [(endpoint, upstream.channel(endpoint)) for endpoint in others]
             # A new connection would bypass the backoff after a rejection.
             if not self._channel.rejections and all(endpoints.health(other) is not Health.UP for other in others):
@@ -235,4 +241,5 @@ class HealthProber:
         has_quorum = service in (ServiceLevel.FULL, ServiceLevel.INACTIVE)
         is_busy = not has_quorum and endpoint == self._upstream.endpoints.current and not self._stall.has_failed
         if self._timer is not None and not is_busy:
+            self.epochs.on_service(endpoint, service)
             self._upstream.on_service(endpoint, service)

@@ -186,9 +186,9 @@ class ActiveClusterSearch:
 
     def _on_probe(self, endpoint: Endpoint, serving: bool) -> None:
         self._probing.remove(endpoint)
-        if not serving:
-            return
         upstream = self._upstream
+        if not serving or endpoint not in upstream.endpoints.usable:
+            return
         upstream.on_probe(endpoint, True)
         for call in list(self._held) if self.may_resend() else ():
             if is_denied(call.fields):

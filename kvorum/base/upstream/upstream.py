@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from kvorum.base.protocol.epochs import SUPERSEDED
 from kvorum.base.protocol.methods import IDEMPOTENT as IDEMPOTENT
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints, Health, ServiceLevel
@@ -387,6 +388,17 @@ class Upstream:
         if not self._closed and self.endpoints.use(endpoint):
             self._on_endpoint_changed()
 
+    def exclude(self, superseded: frozenset[Endpoint]) -> None:
+        """Stop using the members of an old source. The calls and streams at one of them restart elsewhere."""
+        if self._closed:
+            return
+        previous = self.endpoints.current
+        for endpoint in sorted(superseded.intersection(self.endpoints.usable), key=lambda one: one.address):
+            self.logger.warn(SUPERSEDED, address=endpoint.address)
+        if self.endpoints.exclude(superseded):
+            self._on_endpoint_changed()
+            self.channel(previous).drop("another cluster is active")
+
     def last_error(self, endpoint: Endpoint) -> str:
         return self._last_errors.get(endpoint, ("", 0.0))[0]
 
@@ -405,7 +417,7 @@ class Upstream:
     # Internals.
 
     def _is_up(self, endpoint: Endpoint) -> bool:
-        return endpoint in self.endpoints.all and self.endpoints.health(endpoint) is Health.UP
+        return endpoint in self.endpoints.usable and self.endpoints.health(endpoint) is Health.UP
 
     def _launch(self, pending_call: PendingCall, endpoint: Endpoint | None, now: float) -> None:
         pending_call.upstream = self
@@ -426,10 +438,10 @@ class Upstream:
         if pending_call.head is not None:
             # The member returned this error. Each other member is tried once.
             pending_call.error_responses += 1
-            if not self._is_idempotent(pending_call.path) or pending_call.error_responses >= len(self.endpoints.all):
+            if not self._is_idempotent(pending_call.path) or pending_call.error_responses >= len(self.endpoints.usable):
                 return False
             endpoint = self._endpoint_of.get(pending_call.channel)
-            others = [other for other in self.endpoints.all if other != endpoint]
+            others = [other for other in self.endpoints.usable if other != endpoint]
             channel = self.channel(others[(pending_call.error_responses - 1) % len(others)])
         elif pending_call.connection is not None and not self._is_idempotent(pending_call.path):
             return False  # it may have been acted on

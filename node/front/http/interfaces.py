@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
+from kvorum.base.protocol.epochs import Epoch
+from kvorum.errors import Status
+
 States = Mapping[int, Mapping[str, Any]]
 """State reports by process. A process that did not respond in time is missing."""
 
@@ -17,6 +20,9 @@ class MemberView(Protocol):
 
     def gather_states(self, on_done: Callable[[States], None]) -> None:
         """Queries the state of every process, including this one; `on_done` gets the timely responses."""
+
+    def read_epoch(self, on_done: Callable[[Epoch | Status | None], None]) -> None:
+        """Reports the default keyspace's epoch if it has one, or the error."""
 
     def processes(self) -> Sequence[int]: ...
 

@@ -7,9 +7,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from kvorum.base.protocol.epochs import Epoch
 from kvorum.base.runtime.platforms import if_supported
 from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import NOT_ACTIVE, Status
+from kvorum.node.front.epoch import read_epoch
 from kvorum.node.front.http.health_checks import OutcomeCallback
 from kvorum.node.front.member import Member
 from kvorum.node.links.frames import Process
@@ -37,6 +39,9 @@ class LocalMemberView:
 
     def gather_states(self, on_done: Callable[[Mapping[int, Mapping[str, Any]]], None]) -> None:
         self._states.query(set(self._processes), on_done)
+
+    def read_epoch(self, on_done: Callable[[Epoch | Status | None], None]) -> None:
+        read_epoch(self._member, on_done)
 
     def tls_files(self) -> list[tuple[str, str]]:
         """The member's certificate files with their keys, for `certificate_metrics`."""

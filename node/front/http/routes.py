@@ -14,9 +14,11 @@ import orjson
 
 from kvorum import API_VERSION
 from kvorum.base.net.http_paths import redirect
+from kvorum.base.protocol import epochs
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.wire.exchange import JSON, TEXT, Exchange, Request
+from kvorum.errors import Status
 from kvorum.node.flags.command_line import redact_argv
 from kvorum.node.front.console.routes import Console
 from kvorum.node.front.http.health_checks import LIVEZ, READYZ, Check, HealthChecks, Outcome
@@ -89,13 +91,24 @@ class HttpRoutes:
             return
 
         def on_done(reason: Outcome) -> None:
+            if request.query.get(epochs.QUERY) == ["true"]:
+                self._member.read_epoch(partial(respond, reason))
+            else:
+                respond(reason, None)
+
+        def respond(reason: Outcome, epoch: epochs.Epoch | Status | None) -> None:
+            headers = [TEXT]
+            if isinstance(epoch, Status):  # A healthy response without the header would pass for the only copy's.
+                reason = reason or epoch.message
+            elif epoch is not None:
+                headers.append((epochs.HEADER.encode(), str(epoch).encode()))
             if reason is None:
                 self.health_success += 1
-                request.respond(200, (TEXT,), HEALTHY)
+                request.respond(200, tuple(headers), HEALTHY)
             else:
                 self.health_failures += 1
                 body = orjson.dumps({"health": "false", "reason": reason}, option=orjson.OPT_APPEND_NEWLINE)
-                request.respond(503, (TEXT,), body)
+                request.respond(503, tuple(headers), body)
 
         self._checks.check_health(
             excluded_alarms=request.query.get("exclude", ()),
