@@ -14,6 +14,7 @@ from kvorum.client.leasing.guards import parse_single_key_range, was_rejected
 from kvorum.pb.election_pb2 import CampaignResponse, ProclaimRequest, ResignRequest
 from kvorum.pb.lock_pb2 import LockResponse, UnlockRequest
 from kvorum.pb.rpc_pb2 import (
+    AuthStatusResponse,
     CompactionRequest,
     DeleteRangeRequest,
     PutRequest,
@@ -36,6 +37,28 @@ MAX_PARSED_BYTES: Final = 4096
 
 MAX_VISITED_BYTES: Final = 256 << 10
 """A larger watch response invalidates all keys: visiting each of its events would delay other tenants."""
+
+_AUTH_ERRORS: Final = frozenset(
+    status.message for status in (errors.USER_EMPTY, errors.AUTH_FAILED, errors.AUTH_NOW_ENABLED)
+)
+"""Errors that show that authentication is enabled."""
+_AUTH_CALLS: Final = frozenset({paths.AUTH_ENABLE, paths.AUTHENTICATE})
+"""Calls whose success shows it."""
+_USER_EMPTY: Final = errors.USER_EMPTY.message.encode()
+_MAX_REJECTION_BYTES: Final = 256
+"""A WatchResponse that rejects a watch is no longer."""
+
+
+def shows_auth(path: str, code: int, text: str, reply: bytes) -> bool:
+    """Whether the outcome of a call or stream shows that authentication is enabled, or may have been by this call."""
+    if code:
+        return text in _AUTH_ERRORS or (path == paths.AUTH_ENABLE and not was_rejected(code, text))
+    if path == paths.AUTH_STATUS:
+        try:
+            return AuthStatusResponse.FromString(reply).enabled
+        except DecodeError:
+            return False  # the client cannot parse it either
+    return path in _AUTH_CALLS
 
 
 def is_serializable(request: bytes) -> bool:
@@ -70,6 +93,24 @@ class Invalidator:
         self.cache = cache
         self.terms = TermTracker()
         self._has_serializable_reads = False
+        self._public_at = cache.auth_signs
+
+    @property
+    def is_public(self) -> bool:
+        """Whether a member has served an anonymous read since the last sign of authentication."""
+        return self._public_at == self.cache.auth_signs
+
+    def confirm_public(self, auth_signs: int) -> bool:
+        """Takes the count from the start of a successful anonymous read. Returns whether its response may be cached."""
+        if auth_signs != self.cache.auth_signs:
+            return False
+        self._public_at = auth_signs
+        return True
+
+    def on_outcome(self, path: str, code: int, text: str, reply: bytes) -> None:
+        """Handles the end of any call or stream."""
+        if shows_auth(path, code, text, reply):
+            self.cache.on_auth_required()
 
     def lookup(self, prefix: bytes, message: bytes, now: float) -> tuple[bytes | None, bool]:
         """Returns (cached response or None, whether the read is serializable) for the client's original request."""
@@ -136,6 +177,9 @@ class Invalidator:
         """Handles a WatchResponse with full keys, before it is delivered."""
         cache = self.cache
         self.terms.head = message[:HEAD_BYTES]
+        is_suspect = len(message) <= _MAX_REJECTION_BYTES and _USER_EMPTY in message
+        if is_suspect and WatchResponse.FromString(message).canceled:
+            cache.on_auth_required()
         if not cache.needs_keys:
             cache.observe_revision(header_revision(message))
             return
@@ -158,7 +202,9 @@ class Invalidator:
         self.terms.head = reply[:HEAD_BYTES]
         revision = header_revision(reply)
         cache.observe_revision(revision)
-        if cache.needs_keys or path == paths.COMPACT:  # a response from before the compaction may still arrive
+        if path in _AUTH_CALLS:
+            cache.on_auth_required()
+        elif cache.needs_keys or path == paths.COMPACT:  # a response from before the compaction may still arrive
             invalidate = ON_SUCCESS.get(path)
             if invalidate is not None:
                 try:
@@ -170,8 +216,8 @@ class Invalidator:
         if code == errors.COMPACTED.code and text == errors.COMPACTED.message:
             if path == paths.RANGE:
                 self.cache.observe_compaction(RangeRequest.FromString(request).revision + 1)
-        elif code == errors.USER_EMPTY.code and text == errors.USER_EMPTY.message:
-            self.cache.clear()  # authentication was enabled: cached responses are no longer public
+        elif shows_auth(path, code, text, b""):
+            self.cache.on_auth_required()
         elif not was_rejected(code, text) and path in ON_SUCCESS and self.cache.needs_keys:
             invalidate = ON_UNKNOWN_OUTCOME.get(path)
             if invalidate is None:

@@ -13,7 +13,8 @@ already seen.
 
 Writes do not invalidate reads at an explicit revision; compaction does.
 
-Responses to authenticated users are not cached, because permissions can change without the proxy noticing.
+Responses to authenticated users are not cached, because permissions can change without the proxy noticing. Any
+sign that authentication is enabled empties the cache, and keeps out the responses to reads that were sent before it.
 """
 
 from __future__ import annotations
@@ -116,6 +117,7 @@ class RangeCache:
         self._shared = shared
         self._pool = pool
         self._seen_clears = 0
+        self._auth_signs = 0
         self._entries: OrderedDict[EntryKey, CachedReply] = OrderedDict()
         # Entries for the latest revision, indexed by the keys that they cover.
         self._keys: dict[bytes, list[CachedReply]] = {}
@@ -269,6 +271,18 @@ class RangeCache:
         if self._shared is not None:
             self._shared.note_clear()
         self._evict_all()
+
+    def on_auth_required(self) -> None:
+        """Records a sign that authentication is enabled, so that no earlier response is public any more."""
+        self._auth_signs += 1
+        if self._shared is not None:
+            self._shared.note_auth_sign()
+        self.clear()
+
+    @property
+    def auth_signs(self) -> int:
+        """The number of such signs at all workers."""
+        return self._auth_signs if self._shared is None else self._auth_signs + self._shared.auth_signs
 
     def metrics(self) -> dict[str, int]:
         return {

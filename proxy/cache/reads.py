@@ -24,6 +24,7 @@ from kvorum.base.wire.grpc.calls import (
     UnaryDone,
     piece_consumer,
 )
+from kvorum.base.wire.grpc.codec import Metadata
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.proxy.cache.invalidation import ON_SUCCESS, Invalidator, is_serializable, to_linearizable
@@ -55,6 +56,8 @@ class InvalidatingUpstream:
     ) -> SentCall | None:
         if path in ON_SUCCESS:
             done = _CallObserver(self._invalidator, path, message, done)
+        elif not isinstance(done, PieceReceiver):
+            done = partial(_observe_outcome, self._invalidator, path, done)
         return self._upstream.call(path, message, done, metadata, timeout_s)
 
     def open(
@@ -69,6 +72,18 @@ class InvalidatingUpstream:
         elif path in _OBSERVED_STREAMS:
             handler = _StreamObserver(self._invalidator, path, handler)
         return self._upstream.open(path, handler, metadata, timeout_s)
+
+
+def _observe_outcome(invalidator: Invalidator, path: str, done: UnaryDone, code: int, text: str, reply: bytes) -> None:
+    invalidator.on_outcome(path, code, text, reply)
+    done(code, text, reply)
+
+
+def _observe_end(
+    invalidator: Invalidator, path: str, handler: CallHandler, code: int, text: str, trailers: Metadata
+) -> None:
+    invalidator.on_outcome(path, code, text, b"")
+    handler.on_end(code, text, trailers)
 
 
 class _Observer(PieceReceiver):
@@ -115,7 +130,7 @@ class _StreamObserver:
         self._handler = handler
         self._first = True
         self.on_writable = handler.on_writable
-        self.on_end = handler.on_end
+        self.on_end = partial(_observe_end, invalidator, path, handler)
 
     def on_message(self, message: bytes) -> None:
         if self._first:
@@ -129,7 +144,7 @@ class _WatchObserver(_Observer):
         self._invalidator = invalidator
         self._receiver = handler
         self.on_writable = handler.on_writable
-        self.on_end = handler.on_end
+        self.on_end = partial(_observe_end, invalidator, WATCH, handler)
 
     def on_message(self, message: bytes) -> None:
         self._invalidator.on_events(message)
@@ -183,9 +198,9 @@ class CachedReads:
         response_filter: ResponseFilter | None,
     ) -> None:
         invalidator = self._invalidator
-        serializable = False
+        serializable, auth_signs = False, None
         if can_share_cache(caller):
-            if self._read_owned is not None:
+            if self._read_owned is not None and invalidator.is_public:
                 reply = self._read_owned(request)
                 if reply is not None:
                     calls.respond_filtered(call, response_filter, 0, "", reply)
@@ -198,16 +213,18 @@ class CachedReads:
                     caller.tenant.read_rate.charge(len(cached))
                 call.reply(cached)
                 return
+            auth_signs = invalidator.cache.auth_signs
         elif self._ordered and not caller.hasleader:
             serializable = is_serializable(message)
         read = _RangeCall(self._reads, call, head, caller, request, response_filter)
         read.invalidator, read.message, read.shared = invalidator, message, None
+        read.auth_signs = auth_signs
         read.min_revision = invalidator.cache.max_revision if serializable and self._ordered else 0
         read.begin(self._lists)
 
 
 class _RangeCall(BudgetedCall):
-    __slots__ = ("collected", "invalidator", "message", "min_revision", "shared")
+    __slots__ = ("auth_signs", "collected", "invalidator", "message", "min_revision", "shared")
 
     path = RANGE
     invalidator: Invalidator
@@ -215,6 +232,8 @@ class _RangeCall(BudgetedCall):
     """The request as the client sent it."""
     min_revision: int
     """A reply with a lower revision is stale."""
+    auth_signs: int | None
+    """The cache's count at the start; None if the caller may not share the cache."""
     collected: list[bytes]
     shared: SharedList | None
     """Other calls that wait for this one's response."""
@@ -321,6 +340,10 @@ class _RangeCall(BudgetedCall):
         else:
             super().__call__(code, text, reply)
 
+    def _confirm_public(self) -> bool:
+        """Returns whether the response may be cached."""
+        return self.auth_signs is not None and self.invalidator.confirm_public(self.auth_signs)
+
     def _send_linearizable(self) -> None:
         self.min_revision = 0
         self._request = to_linearizable(self._request)
@@ -339,7 +362,7 @@ class _RangeCall(BudgetedCall):
                 reply,
                 client_reply,
                 time.monotonic(),
-                is_shareable=can_share_cache(caller),
+                is_shareable=self._confirm_public(),
             )
         if self.shared is not None:
             self._share([] if client_reply is None else [client_reply])
@@ -357,7 +380,7 @@ class _RangeCall(BudgetedCall):
                 call.reply_piece(memoryview(piece), number == len(pieces))
         else:
             call.reply(b"".join(pieces))
-        is_cached = can_share_cache(caller) and size_bytes <= shares.range_cache // MAX_SHARE
+        is_cached = self._confirm_public() and size_bytes <= shares.range_cache // MAX_SHARE
         client_reply = b"".join(pieces) if is_cached else b""
         self.invalidator.on_range(
             caller.prefix,

@@ -26,6 +26,7 @@ _ANY: Final = 1
 _COMPACTED: Final = 2
 _CLEARED: Final = 3
 """The number of full invalidations."""
+_AUTH_SIGNS: Final = 4
 _KEYS: Final = 8
 
 SLOTS: Final = 1 << 16
@@ -55,6 +56,14 @@ class SharedInvalidations:
 
     def note_clear(self) -> None:
         self._own[_CLEARED] += 1
+
+    def note_auth_sign(self) -> None:
+        self._own[_AUTH_SIGNS] += 1
+
+    @property
+    def auth_signs(self) -> int:
+        """How often the other workers have found authentication enabled."""
+        return sum([other[_AUTH_SIGNS] for other in self._others])
 
     def min_key_revision(self, key: bytes) -> int:
         slot = _KEYS + (crc32(key) & self._mask)

@@ -101,6 +101,8 @@ class Routes:
         home = connections.home
         default = new_keyspace("", partial(home.refresh, ""))
         default.cache = self._new_cache("seen", SLOTS)
+        self.on_auth_required = home.prober.on_auth_required = default.cache.on_auth_required
+        """Takes a sign that the default keyspace has authentication enabled."""
         self.keyspaces = {"": default}
         # It needs no path prefix, operator or window, and its upstream finds the active cluster itself.
         read_owned = None if leasing is None else leasing.read

@@ -143,6 +143,7 @@ class TenantService:
     def _on_authenticated(self, user: str, call: ServerCall, code: int, text: str, reply: AuthenticateResponse) -> None:
         if code == 0:
             self._tokens.remember(reply.token, user)
+            self._keyspaces.routes.on_auth_required()
         call.respond(code, text, reply.SerializeToString())
 
     def _apply(self, file: NamespacesFile) -> None:
