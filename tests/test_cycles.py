@@ -334,5 +334,7 @@ def test_proxy_worker_leaves_no_cycles_after_its_own_calls(member, tmp_path):
         "resolver-ttl": "2",
         "endpoints-auto-sync-interval": "50ms",
     }
-    with start_probed(Proxy(Kind.KVORUM, tmp_path, [member.address], flags)) as proxy:
-        assert_no_cycles(proxy, run_round, proxy.address, "/proxy/metrics")
+    proxy = Proxy(Kind.KVORUM, tmp_path, [member.address], flags)
+    proxy.flags["metrics-addr"] = f"http://{proxy.peer_address}"
+    with start_probed(proxy):
+        assert_no_cycles(proxy, run_round, proxy.peer_address, "/proxy/metrics")

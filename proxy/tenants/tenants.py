@@ -237,7 +237,8 @@ class Tenants:
         """Matches by user, then certificate common name, then authority, then falls back to the default tenant.
 
         Without an authority, only the first two count, as they do for a released name. A client that an unread catalog
-        may claim gets None, unless it `is_assigned`. Raises ApiError for an identity in the catalogs that cannot be served.
+        may claim gets None, unless it `is_assigned`. Raises ApiError for an identity in the catalogs that cannot be
+        served.
         """
         if not (self._by_name or self.directory.listings):
             return None

@@ -139,8 +139,7 @@ def test_connections_whose_decision_no_longer_holds_are_denied_logged_and_closed
         site.issue("app", "--tenant shop")
         site.ctl(f"certificate revoke {old}")
         for line in ("delete deleted --yes", "update renamed --remove-common-name=agent-removed"):
-            warning = site.run(f"keyspace {line}")[2]
-            assert "now reaches the default keyspace" in warning and "revoke --name=agent-" in warning
+            assert 'Proxies deny the common name "agent-' in site.run(f"keyspace {line}").errors
         for name, channel in channels.items():
             wait_for(lambda name=name, channel=channel: put(channel, name).code == Code.PERMISSION_DENIED)
         assert not site.ctl("get /agents/agent-deleted/k") + site.ctl("get /agents/agent-removed/k")
@@ -149,7 +148,8 @@ def test_connections_whose_decision_no_longer_holds_are_denied_logged_and_closed
         for name, keyspace in (("app", "shop"), ("agent-deleted", "deleted"), ("agent-removed", "renamed")):
             wait_for(lambda name=name: audit_lines(site, "proxy", name))
             assert {line["keyspace"] for line in audit_lines(site, "proxy", name)} == {keyspace}
-        for name, channel in channels.items():  # on a new connection, as the warning has said
+        for name, channel in channels.items():  # on a new connection
+            site.ctl(f"keyspace released lift {name}")
             wait_for(lambda name=name, channel=channel: put(channel, name) == OK)
     wait_for(lambda: succeeds(client))
 

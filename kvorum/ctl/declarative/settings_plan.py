@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
@@ -162,8 +161,8 @@ def inactive_text(subject: str, state: str) -> str:
 
 def _released_text(name: str) -> str:
     return (
-        f"its common name {quoted(name)} will reach the default keyspace. "
-        f"To deny it, run `kvorumctl certificate revoke --name={shlex.quote(name)}`"
+        f"its common name {quoted(name)} will be released. Proxies then deny it, if all members run 0.37.0 or later, "
+        "until a keyspace claims it or `kvorumctl keyspace released lift` lifts that"
     )
 
 

@@ -170,6 +170,16 @@ def test_format_10_data_has_the_clusters_settings(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_format_11_data_has_its_released_names(tmp_path: Path) -> None:
+    """The format 3 data, by 0.37.0. The member was killed right after it had deleted the keyspace "logged"."""
+    unpack(FORMAT_1.with_name("format_11.tar.xz"), tmp_path)
+    with Server(Kind.KVORUM, tmp_path) as member:
+        assert hash_kv(member.address) == (1977286950, 57, 25)
+        expected = [f"{name}-client, {name}, " for name in ("stored", "logged")]
+        assert ctl(member, "keyspace released list").out.splitlines() == expected
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2, 3, 4])
 def test_data_of_older_format_becomes_default_keyspace(tmp_path: Path, number: int) -> None:
     unpack(FORMAT_1.with_name(f"format_{number}.tar.xz"), tmp_path)

@@ -10,6 +10,7 @@ from kvorum import errors
 from kvorum.base.cli.commands import flags_of
 from kvorum.base.cli.flags import parse
 from kvorum.base.protocol.methods import DELETE_RANGE, PUT
+from kvorum.base.protocol.released_names import ReleasedList
 from kvorum.base.telemetry.log import MUTED
 from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.stall import TICK_S
@@ -126,7 +127,7 @@ def test_new_connection_that_awaits_its_rejection_does_not_reset_the_backoff(mon
 async def test_renamed_cluster_keeps_its_revocations_until_its_first_poll(upstream, _member):
     service = service_with_outdated_revocations(upstream)
     service.connections._surveys[(), None] = Mock(groups={}), Mock()
-    service.connections._new_cluster = lambda entry: Mock(entry=entry, copies={})
+    service.connections._new_cluster = lambda entry: Mock(entry=entry, copies={}, released=ReleasedList())
     service.connections._entries = {"old": ClusterEntry("old", ())}
     service.connections._connect()
     service.connections.clusters["old"].revoked = frozenset({b"digest"})

@@ -6,6 +6,7 @@ import pytest
 
 from kvorum.errors import ApiError, Code
 from kvorum.proxy.callers.resolver import OTHER_PREFIX, SPARE_ASSIGNMENTS
+from kvorum.proxy.tenants.tenants import NO_TENANT, RELEASED
 from tests.proxy.keyspaces.assembly import Client, Proxy
 
 REST = "{name: rest, namespace: rest/, default: true}"
@@ -68,7 +69,8 @@ def test_removed_user_does_not_reach_the_default_tenant_and_other_users_keep_the
     bob = alice if is_shared else Client(proxy)
     assert call(alice, "alice") == call(bob, "bob", "b") == b"a/"
     proxy.load(tenant("users: [bob]"), REST)
-    assert call(alice, "alice") == call(alice, "alice", "another login") == OTHER_PREFIX
+    assert call(alice, "alice") == call(alice, "alice", "another login") == (RELEASED if is_shared else NO_TENANT)
+    assert call(Client(proxy), "alice") == RELEASED
     assert call(bob, "bob", "b") == b"a/"
 
 

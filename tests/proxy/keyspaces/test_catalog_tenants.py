@@ -14,7 +14,7 @@ from kvorum.errors import CERTIFICATE_REVOKED as REVOKED
 from kvorum.errors import ApiError
 from kvorum.proxy.callers.resolver import OTHER_KEYSPACE, SPARE_ASSIGNMENTS, TOO_MANY_AUTHORITIES
 from kvorum.proxy.keyspaces.cluster import PollState
-from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_LINEAGE, REASSIGNED
+from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, OTHER_LINEAGE, REASSIGNED, RELEASED
 from tests.node.raft.peers.certificates import Authority
 from tests.proxy.keyspaces.assembly import Client, Proxy, cluster, connection, copy
 
@@ -98,7 +98,7 @@ def test_stream_may_resume_only_in_the_same_keyspace(proxy):
     proxy.load(DEFAULT)
     listed = proxy.open("cn")
     proxy.poll("a", copy())
-    assert (filed, listed, proxy.find("cn")) == ([REASSIGNED], [OTHER_KEYSPACE], "rest")
+    assert (filed, listed, proxy.find("cn")) == ([REASSIGNED], [RELEASED], None)
 
 
 @pytest.mark.parametrize("default", [DEFAULT, "{name: rest, namespace: rest/, default: true}"])
@@ -253,7 +253,7 @@ def test_connection_of_a_removed_prefix_tenant_does_not_reach_the_whole_keyspace
     client = Client(site)
     assert client.call() == "p/"
     site.load()
-    assert (client.call(), Client(site).call()) == (OTHER_KEYSPACE, "")
+    assert {client.call(), Client(site).call()} <= {NO_TENANT, RELEASED}
 
 
 def test_move_keeps_a_connection(site):

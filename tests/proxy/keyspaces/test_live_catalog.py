@@ -24,6 +24,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, ListRequest, ShareRequest
 from kvorum.proxy.server.command import ROOT
+from kvorum.proxy.tenants.tenants import RELEASED
 from kvorum.tools.source.catalog import PROVISION
 from loadtest.harness.deployment import running_deployment
 from loadtest.harness.launcher import server_environment, wait_until
@@ -160,7 +161,7 @@ def test_revoked_certificate_and_removed_identity_lose_streams_and_connections(d
             deployment.run(0, "update", "alpha", "--remove-common-name=new", f"--unrevoke-certificate={serial_number}")
             assert {stream.wait_closed().code for stream in others} == {Code.PERMISSION_DENIED}
             login = call(kept, methods.AUTHENTICATE, rpc.AuthenticateRequest(name="root", password=PASSWORD))
-            assert get(kept) == login.message == "no namespace is served to this caller"
+            assert get(kept) == login.message == RELEASED.message
     with channel(proxy.address, old) as admitted:
         assert get(admitted) == "OK"
     lines = deployment.clusters[0].members[0].log_records("operator request for a keyspace")

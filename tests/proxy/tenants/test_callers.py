@@ -13,7 +13,7 @@ from kvorum.pb.rpc_pb2 import AuthStatusResponse, AuthUserGetResponse
 from kvorum.proxy.callers.resolver import OTHER_PREFIX, Caller, Callers
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.settings.namespaces_file import parse_namespaces_file
-from kvorum.proxy.tenants.tenants import NO_TENANT, Tenants
+from kvorum.proxy.tenants.tenants import NO_TENANT, RELEASED, Tenants
 from kvorum.proxy.tenants.tokens import NOT_CHECKED, Tokens
 from tests.proxy.fakes import FakeUpstream
 from tests.proxy.tenants.jwts import make_jwt
@@ -203,4 +203,4 @@ def test_caller_is_reused_across_methods_only_while_nothing_else_differs() -> No
     assert harness.tenant(connection=connection) == "rest"
     assert harness.tenant(connection=connection, token="t") == "by-user"
     harness.apply(FILE.replace("alice", "bob") + DEFAULT)
-    assert harness.tenant(connection=connection, token="t") == OTHER_PREFIX.message
+    assert harness.tenant(connection=connection, token="t") == RELEASED.message

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -41,7 +42,7 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.proxy.callers.resolver import OTHER_PREFIX
 from loadtest.harness import processes
-from loadtest.harness.launcher import Server
+from loadtest.harness.launcher import Port, Server
 from tests.calls import Api
 from tests.servers import start_in_process_proxy, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
@@ -76,8 +77,10 @@ def namespaces_file(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def tenants_proxy(kvorum_server: Server, namespaces_file: Path) -> Iterator[Server]:
-    with start_in_process_proxy([kvorum_server.address], {"namespaces-file": str(namespaces_file)}) as proxy:
-        yield proxy
+    with Port() as port:
+        flags = {"namespaces-file": str(namespaces_file), "metrics-addr": f"http://127.0.0.1:{port.number}"}
+        with start_in_process_proxy([kvorum_server.address], flags) as proxy:
+            yield proxy
 
 
 @pytest.fixture
@@ -219,7 +222,7 @@ def created_replies(replies: list[WatchResponse], count: int) -> list[WatchRespo
     return found if len(found) >= count else []
 
 
-def test_watch_limit_rejects_create_until_a_watch_is_canceled(connect_tenant: Connect) -> None:
+def test_watch_limit_rejects_create_until_a_watch_is_canceled(connect_tenant: Connect, tenants_proxy: Server) -> None:
     narrow = connect_tenant("narrow")
     with narrow.watch() as first, narrow.watch() as other:
         for stream in (first, other):
@@ -236,15 +239,20 @@ def test_watch_limit_rejects_create_until_a_watch_is_canceled(connect_tenant: Co
         first.wait(lambda replies: [reply for reply in replies if reply.canceled])
         other.send(WatchRequest(create_request=WatchCreateRequest(key=b"m")))
         assert not other.wait(lambda replies: created_replies(replies, 3))[2].canceled
-    wait_for(lambda: watch_count("narrow", connect_tenant) == 0)
+    wait_for(lambda: watch_count("narrow", tenants_proxy) == 0)
 
 
-def watch_count(name: str, connect_tenant: Connect) -> float:
-    page = (
-        urllib.request.urlopen(f"http://{connect_tenant(name).address}/proxy/metrics", timeout=DEADLINE_S)
-        .read()
-        .decode()
-    )
+@pytest.mark.parametrize("page", ["/metrics", "/proxy/metrics"])
+def test_client_port_shows_no_tenant_the_metrics(tenants_proxy: Server, page: str) -> None:
+    with pytest.raises(urllib.error.HTTPError) as raised:
+        urllib.request.urlopen(f"http://{tenants_proxy.address}{page}", timeout=DEADLINE_S)
+    with raised.value as response:
+        assert (response.status, b"only at --metrics-addr" in response.read()) == (403, True)
+
+
+def watch_count(name: str, proxy: Server) -> float:
+    with urllib.request.urlopen(f"{proxy.flags['metrics-addr']}/proxy/metrics", timeout=DEADLINE_S) as response:
+        page = response.read().decode()
     prefix = f'kvorum_grpc_proxy_tenant_watches{{tenant="{name}"}} '
     return float(next(line.removeprefix(prefix) for line in page.splitlines() if line.startswith(prefix)))
 
