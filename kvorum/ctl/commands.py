@@ -380,7 +380,13 @@ ROOT: Final = Command(
         _group(
             "auth",
             "Manage authentication.",
-            Command("enable", "Enable authentication.", f"{_USERS}:auth_enable"),
+            Command(
+                "enable",
+                "Enable authentication.",
+                f"{_USERS}:auth_enable",
+                flags=(YES,),
+                long_help="It asks first if a member serves the v2 API, and that has no authentication.",
+            ),
             Command("disable", "Disable authentication.", f"{_USERS}:auth_disable"),
             Command(
                 "status", "Print whether authentication is enabled.", f"{_USERS}:auth_status", formats=_BASIC_FORMATS

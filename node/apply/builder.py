@@ -180,7 +180,7 @@ class ApplyComponents:
             Periodic(lambda _now: self.reads.leases.retry_waiting(), before_serving=False),
             self.space,
             quotas,
-            *([OpenV2Warning(machine, logger)] if config.enable_v2 else []),
+            *([OpenV2Warning(machine, logger)] if config.enable_v2 and not config.allow_v2_without_auth else []),
             *([RepairSupport(machine, self.health, leadership, proposals, links, logger)] if config.join else []),
         ]
         self.audit_log = None

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from kvorum.base.protocol import v2_exposure
 from kvorum.base.protocol.cluster_settings import format_settings
 from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.machine import alarms
+from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.cluster_settings import effective_quota, member_settings
+from kvorum.node.config import Config
 from kvorum.node.links.stats import MetricValues
 from kvorum.node.membership import Membership
 from kvorum.pb.internal_pb2 import Cause
@@ -56,6 +59,7 @@ def build_state_report(components: ApplyComponents, now: float) -> dict[str, Any
             + components.keyspace_metrics.revoked_names,
             "kvorum_member_setting": [[labels, 1] for labels in member_settings(child.config, settings)],
             "kvorum_cluster_setting": [[labels, 1] for labels in format_settings(settings).items()],
+            v2_exposure.METRIC: v2_exposure_metric(child.config, machine),
             "kvorum_disk_full": int(components.space.is_disk_full),
             **reads.backup_age.metrics(is_expected=machine.cluster.backup.is_expected),
             "kvorum_force_new_cluster": int(child.config.started_with_force),
@@ -73,6 +77,16 @@ def missing_members(listed: Sequence[str], membership: Membership) -> list[str]:
     removed = (one for one in membership.join.departures if one.cause in (Cause.BARRED, Cause.RELEASED))
     expected, members = set(listed).difference(*(one.peer_urls for one in removed)), membership.members()
     return sorted(expected.difference(*(one.peerURLs for one in members))) if len(members) < len(expected) else []
+
+
+def v2_exposure_metric(config: Config, machine: StateMachine) -> list[list[Any]]:
+    """The sample also exists before v3 authentication is enabled, so that `kvorumctl auth enable` can ask first."""
+    if not config.enable_v2 or config.allow_v2_without_auth:
+        return []
+    exposure = machine.cluster.load_v2().exposure()
+    if exposure is v2_exposure.Exposure.NONE:
+        return []
+    return [[[exposure.value], int(machine.default.users.enabled)]]
 
 
 def v2_metrics(counts: dict[str, int]) -> MetricValues:

@@ -81,6 +81,7 @@ class Front:
         self.child, self.links, self.runtime, self._transport = child, links, runtime, transport
         self.metric_sources: list[Callable[[], MetricValues]] = [self._metrics]
         self.membership_hooks: list[Callable[[MembershipState], None]] = []
+        self.auth_enabled_hooks: list[Callable[[], None]] = []
         self.rejection_hooks: list[Callable[[], None]] = []
         """They run when the default keyspace begins to reject clients."""
         self.on_client_query: Callable[[bytes, Callable[[dict[str, Any]], None]], None]
@@ -167,7 +168,8 @@ class Front:
         self.scopes.wrappers.append(operator_log.wrap_scoped)
         named = router.KeyspaceRouter(member, self.scopes, self.operators)
         self.calls.notices.on_lost_root = named.on_lost_root
-        self.scopes.on_auth_enabled = named.on_auth_enabled
+        self.auth_enabled_hooks.append(named.on_auth_enabled)
+        self.scopes.on_auth_enabled = self._on_auth_enabled
         named_unary = dict.fromkeys(router.UNARY, named.handle_unary)
         return Handlers(unary, streams, named_unary, dict.fromkeys(router.STREAMS, named.open_stream))
 
@@ -329,6 +331,10 @@ class Front:
 
     def _update_health(self) -> None:
         self._health.set_serving(not self._is_defragmenting and self.member.calls.rejection is None)
+
+    def _on_auth_enabled(self) -> None:
+        for hook in self.auth_enabled_hooks:
+            hook()
 
     def _on_rejection_change(self) -> None:
         """The default keyspace's scope outlasts its retirement, because it also has the streams of the cluster."""

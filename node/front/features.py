@@ -110,6 +110,7 @@ class Features:
         self._front.calls.notices.on_v2_event = v2.watches.on_event
         self._front.membership_hooks.append(v2.members.on_members)
         self._front.rejection_hooks.append(v2.watches.resume_all)
+        self._front.auth_enabled_hooks.append(v2.watches.resume_all)
         self._front.metric_sources.append(v2.metrics)
         if audit_log is None:
             return v2.serve

@@ -13,6 +13,7 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import FORWARDED_USER, OWN_CALL, strip_bearer
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
+from kvorum.base.protocol.limits import V2_PROXY_HEADER
 from kvorum.base.protocol.relayed_renewals import PER_RENEWAL_TOKEN
 from kvorum.base.protocol.request_kinds import is_release
 from kvorum.base.tenancy.time_slices import TimeShare
@@ -329,9 +330,14 @@ def with_credentials(member: Member, caller: Caller, head: CallHeaders, peer: Pe
     return Caller(caller.needs_leader, b"", None, name) if name else caller
 
 
+PROXY_HEADER: Final = V2_PROXY_HEADER.lower().encode()
+
+
 def http_caller(request: Request, common_name: str | None = None) -> Caller:
     """The caller of a plain HTTP request. A browser presents its certificate for any page, so a route opts in to it."""
     token = request.header(b"authorization")
+    if request.header(PROXY_HEADER) is not None:
+        common_name = None
     return Caller(token=strip_bearer(token)) if token else Caller(common_name=common_name)
 
 

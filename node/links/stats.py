@@ -242,6 +242,11 @@ _V2: Final = (
     counter("etcd_debugging_store_writes_failed_total", "Failed v2 writes in the cluster (--enable-v2).", "action"),
     counter("etcd_debugging_store_expires_total", "Expired v2 keys and directories (--enable-v2)."),
     counter("etcd_debugging_store_watch_requests_total", "v2 watch requests at this member (--enable-v2)."),
+    gauge(
+        "kvorum_v2_without_auth",
+        "1 if only v3 has authentication, 0 if neither has: v2 is in_use, unused and so denied, or open to its guest.",
+        "exposure",
+    ),
     gauge("etcd_debugging_store_watchers", "Active v2 watches at this member (--enable-v2)."),
 )
 

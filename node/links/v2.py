@@ -39,6 +39,8 @@ class Action(IntEnum):
     GET_AUTH = 34
     IS_ROOT = 35
     COUNTS = 36
+    EXPOSURE = 37  # the body of the reply is an `Exposure`
+    IS_PERMITTED = 38  # whether the caller may execute the action in `number` on this key
 
 
 DIR: Final = 1

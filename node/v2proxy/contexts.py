@@ -33,8 +33,9 @@ def member_client_context(config: Config, log: Logger) -> ssl.SSLContext:
     context = dial_context(settings, log)
     warn_if_unusable(log, CLIENT, settings.client_cert_file, settings.client_key_file, settings.trusted_ca_file)
     if settings.client_cert_file and (name := _common_name(settings.client_cert_file)):
+        members = "members" if config.v2_proxy.as_cert_user else "members of etcd, or of kvorum before 0.37.0,"
         log.warn(
-            "members with --client-cert-auth treat requests without credentials as the user that the proxy's "
+            f"{members} with --client-cert-auth treat requests without credentials as the user that the proxy's "
             "certificate names, if that user exists",
             common_name=name,
             cert_file=settings.client_cert_file,

@@ -45,7 +45,17 @@ class ProxyError(Exception):
 class Forwarder:
     """Runs one task per request, and cancels it when the client disconnects."""
 
-    def __init__(self, endpoints: Endpoints, pool: Pool, metrics: Metrics, max_request_bytes: int, log: Logger) -> None:
+    def __init__(
+        self,
+        endpoints: Endpoints,
+        pool: Pool,
+        metrics: Metrics,
+        max_request_bytes: int,
+        log: Logger,
+        *,
+        as_cert_user: bool = False,
+    ) -> None:
+        self._as_cert_user = as_cert_user
         self._body_max_bytes = max(BODY_MAX_BYTES, V2_FORM_FACTOR * max_request_bytes)
         self._endpoints = endpoints
         self._pool = pool
@@ -130,7 +140,9 @@ class Forwarder:
             raise ProxyError(503, "zero_endpoints", "proxy: zero endpoints currently available")
         for url in urls:
             try:
-                head = headers.upstream_request(request, len(body), host_header(url), self._via)
+                head = headers.upstream_request(
+                    request, len(body), host_header(url), self._via, as_cert_user=self._as_cert_user
+                )
             except h11.LocalProtocolError as error:
                 raise ProxyError(400, "invalid_request", f"proxy: {error}") from None
             if await self._try_member(url, request, head, body):

@@ -5,6 +5,7 @@ from typing import Final
 import h11
 
 from kvorum.base.net.urls import split_host_port
+from kvorum.base.protocol.limits import V2_PROXY_HEADER
 from kvorum.base.wire.exchange import Fields, Request, field_values
 
 HOP_BY_HOP: Final = frozenset(
@@ -17,7 +18,9 @@ _DROPPED_REQUEST_HEADERS: Final = HOP_BY_HOP | {b"content-length", b"expect", b"
 _DROPPED_RESPONSE_HEADERS: Final = HOP_BY_HOP | {b"content-length", b"date"}  # the server adds its own
 
 
-def upstream_request(request: Request, body_bytes: int, default_host: bytes, via: bytes) -> h11.Request:
+def upstream_request(
+    request: Request, body_bytes: int, default_host: bytes, via: bytes, *, as_cert_user: bool
+) -> h11.Request:
     """The client's Host is kept, so that the member's --host-whitelist and origin checks see what the client sent.
 
     Raises h11.LocalProtocolError for a request that is not valid HTTP.
@@ -25,6 +28,8 @@ def upstream_request(request: Request, body_bytes: int, default_host: bytes, via
     exchange = request.exchange
     host = next((value for name, value in exchange.headers if name == b"host"), default_host)
     fields = [(b"Host", host), *_strip_headers(exchange.headers, _DROPPED_REQUEST_HEADERS), (b"Via", via)]
+    if not as_cert_user:
+        fields.append((V2_PROXY_HEADER.encode(), b"true"))
     chain = [value for name, value in exchange.headers if name == b"x-forwarded-for"]
     if address := split_host_port(exchange.peer.address):
         chain.append(address[0].encode())

@@ -97,7 +97,7 @@ async def _serve(
     read_only = settings.mode is ProxyMode.READONLY
     endpoints, metrics = Endpoints(settings.failure_wait_s, random.shuffle), Metrics()
     pool = Pool(contexts.member_client_context(config, log), settings)
-    forwarder = Forwarder(endpoints, pool, metrics, config.max_request_bytes, log)
+    forwarder = Forwarder(endpoints, pool, metrics, config.max_request_bytes, log, as_cert_user=settings.as_cert_user)
     routes = Routes(endpoints, forwarder, metrics, read_only=read_only)
     refresher = Refresher(config, peers, endpoints, contexts.dial_context(config.peer_tls, log), log)
     clients = ClientConnections(min(CONNECTIONS_MAX, (raise_fd_limit() - RESERVED_FDS) // 2))

@@ -15,3 +15,6 @@ V2_LISTING_ADVICE: Final = "list it in parts"
 
 V2_ANY_STATE_HEADER: Final = "X-Kvorum-Any-State"
 """With the value "true", a member serves v2 keys although its default keyspace is not active. For copying them."""
+
+V2_PROXY_HEADER: Final = "X-Kvorum-V2-Proxy"
+"""Tells a member that the connection's certificate is a v2 proxy's, and does not identify the request's client."""

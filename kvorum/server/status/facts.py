@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
+from kvorum.base.protocol import v2_exposure
 from kvorum.errors import MEMBER_WAITING, NO_LEADER
 from kvorum.pb.clients_pb2 import ServerProcess
 
@@ -22,7 +23,7 @@ REPORTED_SERIES: Final = (
     *("kvorum_force_new_cluster", "kvorum_cluster_secret_usable", "etcd_network_known_peers"),
     *("kvorum_keyspaces", "kvorum_keyspaces_in_condition", "kvorum_keyspaces_caught_up_timestamp_seconds"),
     "kvorum_backup_silence_seconds",
-    *("kvorum_member_setting", "kvorum_cluster_setting", "kvorum_disk_full"),
+    *("kvorum_member_setting", "kvorum_cluster_setting", "kvorum_disk_full", v2_exposure.METRIC),
 )
 """The metrics that a member adds to its report for the console, whose other fields supply the remaining facts."""
 
@@ -119,6 +120,9 @@ class Facts:
     is_forced: bool = False
     """Whether it was started with --force-new-cluster."""
     unusable_secret: str = ""
+    v2_exposure: str = ""
+    """An `Exposure` other than NONE, if it serves v2 without --allow-v2-without-auth."""
+    has_only_v3_auth: bool = False
     has_removed_members: bool = False
     missing_members: set[str] = field(default_factory=set)
     """The peer URLs in its --join list that have no member."""
@@ -148,6 +152,8 @@ class Facts:
                 setattr(self, attribute, kind(value))
             elif name == CERTIFICATE_EXPIRY:
                 self.certificates[labels["file"]] = value
+            elif name == v2_exposure.METRIC:
+                self.v2_exposure, self.has_only_v3_auth = labels["exposure"], bool(value)
             elif name == "kvorum_backup_silence_seconds":
                 self.backup_silence_s[labels["since"]] = value
             elif name == "etcd_network_active_peers" and not value:

@@ -11,6 +11,7 @@ from typing import Any, Final
 from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape
 from kvorum.base.protocol.cluster_settings import QUOTA
+from kvorum.base.protocol.v2_exposure import Exposure
 from kvorum.errors import MEMBER_WAITING
 from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, reporting_workers, summarize_proxies
 from kvorum.server.status.ages import DAY_S, STALE_S, format_age
@@ -81,10 +82,28 @@ _CONDITIONS: Final = {
 }
 """The text and next step for each condition of named keyspaces."""
 
+_ENABLE_V2_AUTH: Final = (
+    "As the root of v3, run `ETCDCTL_API=2 kvorumctl user add root` and `ETCDCTL_API=2 kvorumctl auth enable`."
+)
+_V2_PROBLEMS: Final[dict[str, tuple[str, str, str]]] = {
+    Exposure.IN_USE: (
+        "v2_open",
+        "v3 has authentication, but any client can read and write the v2 keys",
+        f"Give the v2 clients users and roles. {_ENABLE_V2_AUTH}",
+    ),
+    Exposure.GUEST: (
+        "v2_open",
+        "v3 has authentication, but any client can read and write the v2 keys as guest",
+        "Run `ETCDCTL_API=2 kvorumctl --username root role revoke guest --path '/*' --readwrite`.",
+    ),
+    Exposure.UNUSED: ("v2_denied", "v3 has authentication and v2 has none, so v2 keys are denied", _ENABLE_V2_AUTH),
+}
+"""The kind, text and next step for each exposure of the v2 keys."""
+
 NOTICES: Final = frozenset(
     {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
     | {"proxy", "no_auth", "keyspaces_no_retention", "no_proxy", "proxy_reload", "client_certificate"}
-    | {"rotation", "backup_awaited"}
+    | {"rotation", "backup_awaited", "v2_denied"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
@@ -259,6 +278,7 @@ class Cluster:
             yield from self._membership_problems()
         for drift in find_drift(self._responding, self._newest.cluster_settings):
             yield Problem("settings", *drift)
+        yield from self._v2_problems()
         yield from self._replication_problems()
         yield from self._keyspace_problems()
         yield from self._proxy_problems()
@@ -312,6 +332,13 @@ class Cluster:
                     step = f"Start the learner {learner.label}, let it catch up, and check the status again."
             text = f"a member was removed, and {voters} voters tolerate no more failures than {voters - 1}"
             yield Problem("two_voters" if voters == 2 else "even_voters", text, step)
+
+    def _v2_problems(self) -> Iterator[Problem]:
+        for exposure, (kind, text, step) in _V2_PROBLEMS.items():
+            members = [one.label for one in self._responding if one.has_only_v3_auth and one.v2_exposure == exposure]
+            if members:
+                alternative = "To serve them to everyone, set --allow-v2-without-auth."
+                yield Problem(kind, f"{text} at {', '.join(members)}", f"{step} {alternative}")
 
     def _keyspace_problems(self) -> Iterator[Problem]:
         newest = self._newest

@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+from kvorum.base.protocol.v2_exposure import Exposure
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
+
+_WARNINGS: Final = {
+    Exposure.GUEST: "v3 authentication is enabled, but the v2 API is open: restrict the v2 role guest",
+    Exposure.IN_USE: "v3 authentication is enabled, but the v2 API is open: enable v2 authentication too",
+    Exposure.UNUSED: "v3 authentication is enabled, so v2 keys are denied: enable v2 authentication too",
+}
 
 
 class OpenV2Warning(BackgroundJob):
@@ -13,10 +22,12 @@ class OpenV2Warning(BackgroundJob):
     def __init__(self, machine: StateMachine, logger: Logger) -> None:
         self._machine = machine
         self._logger = logger
-        self._was_open = False
+        self._reported = Exposure.NONE
 
     def tick(self, now: float) -> None:
-        is_open = self._machine.default.users.enabled and not self._machine.cluster.load_v2().accounts.enabled
-        if is_open and not self._was_open:
-            self._logger.warn("v3 authentication is enabled, but the v2 API is open: enable v2 authentication too")
-        self._was_open = is_open
+        exposure = Exposure.NONE
+        if self._machine.default.users.enabled:
+            exposure = self._machine.cluster.load_v2().guarded_exposure()
+        if exposure not in (self._reported, Exposure.NONE):
+            self._logger.warn(_WARNINGS[exposure])
+        self._reported = exposure

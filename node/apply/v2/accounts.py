@@ -54,6 +54,11 @@ class Accounts:
     def count(self) -> int:
         return len(self._users) + len(self._roles)
 
+    @property
+    def has_unrestricted_guest(self) -> bool:
+        """Whether the role guest has the permissions that enabling gives it by default."""
+        return all(self.is_permitted(v2.GUEST, access, b"/", recursive=True) for access in (READ, WRITE))
+
     # authorization
 
     def is_root(self, caller: bytes) -> bool:

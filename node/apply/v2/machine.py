@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from kvorum.base.protocol.v2_exposure import Exposure
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.replica import Replica
@@ -49,6 +50,7 @@ class V2Machine:
         self.accounts = Accounts(store.database, self._state)
         self._gets = {"getsSuccess": 0, "getsFail": 0}
         self._sent_indexes: dict[Requester, int] = {}  # by front: the index up to which it has the events
+        self._has_served_without_auth = False
         self.cost_bytes = 0
         """The work of the last write, as the size of a v3 request that takes as long."""
         self._usage = store.v2 = V2Usage(self._state.size_bytes, self.tree.window.size_bytes)
@@ -57,6 +59,22 @@ class V2Machine:
     def counts(self) -> dict[str, int]:
         """The counters of /v2/stats/store. Those of reads are this generation's."""
         return self._gets | self._state.counts
+
+    def exposure(self) -> Exposure:
+        if self.accounts.enabled:
+            return Exposure.GUEST if self.accounts.has_unrestricted_guest else Exposure.NONE
+        is_in_use = self._has_served_without_auth or self.tree.has_nodes()
+        return Exposure.IN_USE if is_in_use else Exposure.UNUSED
+
+    def guarded_exposure(self) -> Exposure:
+        """As `exposure`, while v3 authentication is enabled.
+
+        Keys that were in use then count as such for this generation, so that the release of the only lock does not
+        lock out its clients.
+        """
+        exposure = self.exposure()
+        self._has_served_without_auth = exposure is Exposure.IN_USE
+        return exposure
 
     def summary(self) -> V2Summary:
         summary = V2Summary(accounts=self.accounts.count, auth_enabled=self.accounts.enabled)
@@ -114,7 +132,7 @@ class V2Machine:
         if action == Action.CHANGE_AUTH:
             self._check_alarms(grows=False)  # as in v3; users and roles have a limit of their own
             response = self.accounts.change(request.path, request.value)
-            if self.accounts.enabled:
+            if self.accounts.enabled or request.path == b"enable":
                 self._sent_indexes = dict.fromkeys(self._sent_indexes, _MUST_RESUME)
             return response
         if action == Action.SWEEP:
@@ -142,6 +160,11 @@ class V2Machine:
                 status, json = self._watch(request, caller, front, outbox)
             elif request.action == Action.COUNTS:
                 status, json = 200, v2.json_line(self.counts)
+            elif request.action == Action.EXPOSURE:
+                status, json = 200, self.guarded_exposure().encode()
+            elif request.action == Action.IS_PERMITTED:
+                self._authorize(request, caller, WRITE if request.number in v2.KEY_WRITES else READ)
+                status, json = 200, b""
             else:
                 if request.path != b"enable":
                     self._require_root(caller)

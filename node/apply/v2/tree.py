@@ -116,6 +116,9 @@ class Tree:
             raise self._database.missing_row_error(row)
         return node
 
+    def has_nodes(self) -> bool:
+        return next(self.nodes(), None) is not None
+
     def nodes(self) -> Iterator[Node]:
         """All nodes but the root. The iterator is invalid after a write."""
         directories = [ROOT.directory]

@@ -27,8 +27,11 @@ class AuthRoutes:
         self._calls = calls
         self._responder = responder
 
-    def require_root(self, http: Request, on_allowed: Callable[[], None]) -> None:
-        """Calls `on_allowed` if the caller has the role root or v2 authentication is disabled; otherwise responds."""
+    def require_root(self, http: Request, on_allowed: Callable[[], None], path: bytes = b"") -> None:
+        """Calls `on_allowed` if the caller has the role root or v2 authentication is disabled; otherwise responds.
+
+        `path` is that of the user or role that the caller wants to change, if any.
+        """
 
         def on_done(status: int, index: int, raft_index: int, body: bytes) -> None:
             if status == 200:
@@ -36,7 +39,7 @@ class AuthRoutes:
             else:
                 self._responder.send_apply_response(http, status, index, raft_index, body)
 
-        self._calls.send(v2.Request(Action.IS_ROOT), self._calls.credentials(http.exchange), on_done)
+        self._calls.send(v2.Request(Action.IS_ROOT, path), self._calls.credentials(http.exchange), on_done)
 
     def serve(self, http: Request, path: bytes) -> None:
         """`path` is below /v2/auth/."""
@@ -56,7 +59,7 @@ class AuthRoutes:
         else:
             limit_bytes = self._calls.member.limits.max_request_bytes
             on_body = partial(self._put, http, path)
-            self.require_root(http, partial(self._responder.bodies.read, http.exchange, limit_bytes, on_body))
+            self.require_root(http, partial(self._responder.bodies.read, http.exchange, limit_bytes, on_body), path)
 
     def _send(self, http: Request, request: v2.Request) -> None:
         respond = partial(self._responder.send_apply_response, http)

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 from functools import lru_cache, partial
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvorum import errors
 from kvorum.base.wire.admission.accounts import (
@@ -21,12 +21,14 @@ from kvorum.base.wire.admission.accounts import (
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.exchange import Exchange
+from kvorum.base.wire.exchange import Exchange, field_value
 from kvorum.base.wire.routes import RequestContext
 from kvorum.errors import Code, Status
 from kvorum.node.front.auth.passwords import PasswordQueue
 from kvorum.node.front.auth.tokens import read_with_retry
-from kvorum.node.front.member import Member
+from kvorum.node.front.member import PROXY_HEADER, Member
+from kvorum.node.front.v2.credentials import GUEST, Credentials
+from kvorum.node.front.v2.guard import Guard
 from kvorum.node.links import v2
 from kvorum.node.links.requests import ACCESS, DEFERRABLE, LINEARIZABLE, MAX_NAME_BYTES, REJECTIONS, Op
 from kvorum.node.links.v2 import REPLY, Action, KeysError, Request, pack_request
@@ -39,18 +41,6 @@ _V2_WRITE: Final = int(Op.V2_WRITE)
 _V2_READ: Final = int(Op.V2_READ)
 _OVERWRITES: Final = (Action.SET, Action.CREATE, Action.UPDATE, Action.COMPARE_AND_SWAP)
 
-
-class Credentials(NamedTuple):
-    """`caller` is that of `pack_request`. With Basic authentication, `key` is its entry in the cache."""
-
-    caller: bytes
-    key: bytes = b""
-    password: bytes = b""
-    user: bytes = b""
-
-
-GUEST: Final = Credentials(v2.GUEST)
-MEMBER: Final = Credentials(v2.MEMBER)
 
 ResponseCallback = Callable[[int, int, int, bytes], None]
 """Takes the fields of a REPLY, and its body."""
@@ -70,7 +60,10 @@ class V2Calls:
         passwords: PasswordQueue,
         pool: MemoryPool,
         request_context: RequestContext | None = None,
+        *,
+        allows_no_auth: bool = False,
     ) -> None:
+        self._guard = Guard(member, passwords, allows_no_auth=allows_no_auth)
         self._account = pool.account
         self._request_context = request_context or RequestContext()
         self.member = member
@@ -80,14 +73,18 @@ class V2Calls:
 
     def credentials(self, exchange: Exchange) -> Credentials:
         """The credentials of an HTTP request. A malformed header names a user that cannot exist."""
+        common_name = exchange.peer.common_name if self.member.client_cert_auth else None
+        is_proxy = bool(common_name) and field_value(exchange.headers, PROXY_HEADER) is not None
         for name, value in exchange.headers:
             if name == b"authorization" and value:
                 key = blake2b(value, key=self._secret, digest_size=16).digest()
                 user, password = _parse_basic_auth(value)
-                return Credentials(v2.PASSWORD + self._verified.get(key, v2.NO_PROOF) + user, key, password, user)
-        if self.member.client_cert_auth and (common_name := exchange.peer.common_name):
-            return _certificate_credentials(common_name)
-        return GUEST
+                caller = v2.PASSWORD + self._verified.get(key, v2.NO_PROOF) + user
+                return Credentials(caller, key, password, user, None if is_proxy else common_name)
+        if not common_name:
+            return GUEST
+        credentials = _certificate_credentials(common_name)
+        return Credentials(v2.GUEST, proxy=credentials.caller) if is_proxy else credentials
 
     def send(
         self, request: Request, credentials: Credentials, on_done: ResponseCallback, *, quorum: bool = False
@@ -99,6 +96,9 @@ class V2Calls:
             call.fail(*reject(Reason.CALL_MEMORY))
             return
         call.charge = Charge(self._account, REQUESTS, max(CALL_BYTES, REQUEST_COPIES * len(body)))
+        self._guard.admit(request, credentials, call, partial(self._dispatch, call, request, body, quorum))
+
+    def _dispatch(self, call: _Call, request: Request, body: bytes, quorum: bool) -> None:
         # HTTP/1.1 clients have a connection per request, so others probably arrive in the same loop iteration.
         self._request_context.has_more = True
         if self.member.calls.rejection and request.action in v2.KEY_WRITES and not request.flags & v2.ANY_STATE:
@@ -189,7 +189,7 @@ class _Call(ServerCall):
 @lru_cache(256)
 def _certificate_credentials(common_name: str) -> Credentials:
     user = common_name.encode()
-    return Credentials(v2.CERTIFICATE + user) if len(user) <= MAX_NAME_BYTES else GUEST
+    return Credentials(v2.CERTIFICATE + user, common_name=common_name) if len(user) <= MAX_NAME_BYTES else GUEST
 
 
 def _parse_basic_auth(header: bytes) -> tuple[bytes, bytes]:

@@ -48,7 +48,13 @@ class V2Routes:
         member, shared = front.member, front.shared
         self._now_ns = front.runtime.unix_ns
         self._max_value_bytes = member.limits.max_request_bytes
-        self.calls = V2Calls(member, shared.passwords.for_keyspace(), front.pool, front.calls.request_context)
+        self.calls = V2Calls(
+            member,
+            shared.passwords.for_keyspace(),
+            front.pool,
+            front.calls.request_context,
+            allows_no_auth=shared.config.allow_v2_without_auth,
+        )
         self._responder = Responder(member, front.pool)
         self._auth = AuthRoutes(self.calls, self._responder)
         self.watches = Watches(self.calls, self._responder)

@@ -11,7 +11,8 @@ import orjson
 from kvorum.base.durations import format_duration
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.node.config import Config
-from kvorum.node.front.v2.calls import MEMBER, V2Calls
+from kvorum.node.front.v2.calls import V2Calls
+from kvorum.node.front.v2.credentials import MEMBER
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.frames import Process

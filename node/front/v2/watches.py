@@ -12,7 +12,8 @@ from sortedcontainers import SortedDict
 
 from kvorum.base.wire.exchange import Request
 from kvorum.errors import Status
-from kvorum.node.front.v2.calls import Credentials, V2Calls, error_response
+from kvorum.node.front.v2.calls import V2Calls, error_response
+from kvorum.node.front.v2.credentials import Credentials
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from kvorum.node.links.v2 import EVENT, OF_DIRECTORY, REMOVAL, KeysError

@@ -52,6 +52,7 @@ VERSION_DIFFERENCES = (
     (r'("[Hh]ash"\s?: ?|CLIENT(?:,| \|) )\d{5,10}', r"\1#"),  # the hash covers lease ids
     (r"(?i)(\"ttl\"\s?:\s?)(?:9\d|100)", r"\1#"),  # the remainder of a 100 s TTL
     (r'"Revision" : 0\n', ""),
+    (r'("RaftIndex" : #\n)"RaftTerm" : #\n', r"\1"),
     (',"CancelReason":""', ""),
     ("clientURLS", "clientURLs"),
     ("added as learner to", "added to"),

@@ -66,7 +66,7 @@ def test_endpoint_status_prints_the_columns_and_fields_of_3_7(printed):
         '"ClusterID" : 13070912905756444401\n"MemberID" : 17974692988723674062\n"Revision" : 15\n"RaftTerm" : 2\n'
         '"Version" : "3.7.1"\n"StorageVersion" : "3.7.0"\n"DBSize" : 24576\n"DBSizeInUse" : 20480\n'
         '"DBSizeQuota" : 2147483648\n"Leader" : 17974692988723674062\n"IsLearner" : false\n"RaftIndex" : 48\n'
-        '"RaftTerm" : 2\n"RaftAppliedIndex" : 48\n"Errors" : []\n"Endpoint" : "h:1"\n'
+        '"RaftAppliedIndex" : 48\n"Errors" : []\n"Endpoint" : "h:1"\n'
         '"DowngradeTargetVersion" : ""\n"DowngradeEnabled" : false\n\n'
     )
 

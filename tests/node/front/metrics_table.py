@@ -186,7 +186,7 @@ KVORUM_SERIES: Final = {
     *("kvorum_cluster_secret_usable", "kvorum_force_new_cluster", "kvorum_join_missing_members"),
     *("kvorum_keyspace_condition", "kvorum_keyspaces_in_condition"),
     *("kvorum_client_certificate_expiry_connections", "kvorum_client_untrusted_connections", "kvorum_revoked_names"),
-    "kvorum_backup_silence_seconds",
+    *("kvorum_backup_silence_seconds", "kvorum_v2_without_auth"),
     *("kvorum_cluster_setting", "kvorum_member_setting", "kvorum_disk_full"),
     "kvorum_gc_collected_objects_total",
     "kvorum_log_dropped_lines_total",

@@ -5,11 +5,12 @@ import json
 import signal
 import socket
 import ssl
-from http.client import IncompleteRead
+from http.client import HTTPSConnection, IncompleteRead
 from urllib.request import urlopen
 
 import pytest
 
+from kvorum.base.protocol.limits import V2_PROXY_HEADER
 from loadtest.harness.cluster import call_json, running_cluster
 from loadtest.harness.launcher import Kind, Port, Server, running, wait_until
 from tests.node.discovery_service import TOKEN, announce
@@ -21,7 +22,8 @@ pytestmark = pytest.mark.live
 
 
 def call(server, method, path, tls=None, auth=None, **more):
-    return V2(server.address, tls, auth).call(method, path, headers={"Connection": "close"}, **more)
+    headers = {"Connection": "close", **more.pop("headers", {})}
+    return V2(server.address, tls, auth).call(method, path, headers=headers, **more)
 
 
 def proxy_of(member, directory, flags=None):
@@ -111,14 +113,14 @@ def secure(server, authority, files):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", list(Kind))
-def test_v2_proxy_with_mtls_runs_anonymous_requests_as_its_certificate_user(kind, tmp_path):
+def test_v2_proxy_with_mtls_runs_anonymous_requests_as_its_certificate_user_on_request(kind, tmp_path):
     authority = Authority(tmp_path, "ca")
     own, named, unnamed = (authority.certificate(name) for name in ("client", "root", ""))
     tls, without_certificate = (ssl.create_default_context(cafile=authority.file) for _ in range(2))
     tls.load_cert_chain(own.certificate, own.key)
     tls.set_alpn_protocols(["h2", "http/1.1"])
     member = secure(Server(kind, tmp_path / "m", {**FLAGS, "bcrypt-cost": "4"}), authority, authority.certificate("m"))
-    with member, secure(proxy_of(member, tmp_path / "p"), authority, named) as proxy:
+    with member, secure(proxy_of(member, tmp_path / "p", {"proxy-as-cert-user": "true"}), authority, named) as proxy:
         assert call(proxy, "PUT", "auth/users/root", tls, json={"user": "root", "password": "p"}).status == 201
         assert call(proxy, "PUT", "auth/enable", tls).status == 200
         with handshake(proxy, tls) as session:
@@ -143,3 +145,33 @@ def test_v2_proxy_with_mtls_runs_anonymous_requests_as_its_certificate_user(kind
         assert [call(proxy, "GET", "auth/users", tls, user).status for user in users] == [anonymous, 401, 200]
         with V2(proxy.address, tls, users[-1]).open("keys/k") as watch:
             assert call(proxy, "PUT", "keys/k", tls, users[-1]).json["node"] == watch.next()["node"]
+
+
+@pytest.mark.slow
+def test_clients_of_v2_proxy_are_guests_and_claiming_to_be_one_gains_nothing(tmp_path):
+    authority = Authority(tmp_path, "ca")
+    client, root = (ssl.create_default_context(cafile=authority.file) for _ in range(2))
+    own, named = authority.certificate("client"), authority.certificate("root")
+    client.load_cert_chain(own.certificate, own.key)
+    root.load_cert_chain(named.certificate, named.key)
+    flags = {**FLAGS, "bcrypt-cost": "4", "enable-auth": "true", "enable-pprof": "true"}
+    member = secure(Server(Kind.KVORUM, tmp_path / "m", flags), authority, authority.certificate("m"))
+    with member, secure(proxy_of(member, tmp_path / "p"), authority, named) as proxy:
+        wait_until(lambda: member.log_records("v2 keys are denied"), "v3 authentication", DEADLINE_S)
+        assert call(proxy, "PUT", "auth/users/root", client, json={"user": "root", "password": "p"}).status == 401
+        for path, body in (
+            ("users/root", {"user": "root", "password": "p"}),
+            ("users/client", {"user": "client", "password": "p"}),
+            ("roles/guest", {"role": "guest", "permissions": {"kv": {"write": ["/public/*"]}}}),
+            ("enable", None),
+        ):
+            assert call(member, "PUT", f"auth/{path}", root, json=body).status < 300
+        paths = ("keys/public/k", "keys/private", "auth/roles/new")
+        assert [call(proxy, "PUT", path, client).status for path in paths] == [201, 401, 401]
+        assert call(proxy, "GET", "keys/public/k?wait=true", client).status == 401
+        assert call(proxy, "PUT", "keys/private", client, ("root", "p")).status == 201
+        assert call(member, "PUT", "keys/public/k", client, headers={V2_PROXY_HEADER: "true"}).status == 401
+        for server, status in ((member, 200), (proxy, 403)):
+            with contextlib.closing(HTTPSConnection(server.address, context=root)) as connection:
+                connection.request("GET", "/debug/pprof/cmdline")
+                assert connection.getresponse().status == status

@@ -332,7 +332,10 @@ def auth_status(invocation: Invocation) -> None:
 def auth_enable(invocation: Invocation) -> None:
     """Creates the root role and grants it to the root user if necessary."""
     invocation.require_arguments(0, "auth enable command does not accept any arguments")
+    from kvorum.ctl.subcommands.cluster.v2_exposure import confirm_v2_exposure
+
     session = Session(invocation)
+    confirm_v2_exposure(session)
     try:
         session.call(AuthEnableRequest())
     except CommandFailed as error:

@@ -209,7 +209,6 @@ def _status_fields(session: Session, endpoint: str, reply: StatusResponse) -> st
         f'"Leader" : {reply.leader}\n'
         f'"IsLearner" : {format_bool(reply.isLearner)}\n'
         f'"RaftIndex" : {reply.raftIndex}\n'
-        f'"RaftTerm" : {reply.raftTerm}\n'
         f'"RaftAppliedIndex" : {reply.raftAppliedIndex}\n'
         f'"Errors" : [{" ".join(reply.errors)}]\n'
         f'"Endpoint" : {quoted(endpoint)}\n'

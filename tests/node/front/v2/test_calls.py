@@ -8,6 +8,7 @@ from kvorum.base.runtime.memory import shares
 from kvorum.base.wire.exchange import Request
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.v2 import calls, watches
+from kvorum.node.front.v2.credentials import GUEST
 from kvorum.node.front.v2.responder import Responder
 from kvorum.node.links import v2
 from tests.fakes import pool_on
@@ -16,7 +17,9 @@ from tests.fakes import pool_on
 class Front:
     def __init__(self):
         self.hash, self.checks, self.statuses = b"hash of right", [], []
-        self.member = Member(1, 2, Limits(1 << 20, 128, 2, 5.0), SimpleNamespace(read=self._read, rejection=None))
+        self.member = Member(
+            1, 2, Limits(1 << 20, 128, 2, 5.0), SimpleNamespace(read=self._read, rejection=None, auth_enabled=False)
+        )
         self.pool = pool_on()
         self.calls = calls.V2Calls(self.member, SimpleNamespace(verify=self._check), self.pool)
 
@@ -56,7 +59,7 @@ def test_open_writes_are_charged_until_they_finish(monkeypatch):
     front.member.calls.propose = lambda sink, *_: proposed.append(sink)
     for size in (10_000,) * 5 + (100,):
         request = v2.Request(v2.Action.SET, b"/k", value=bytes(size))
-        front.calls.send(request, calls.GUEST, lambda status, *_: front.statuses.append(status))
+        front.calls.send(request, GUEST, lambda status, *_: front.statuses.append(status))
     assert (len(proposed), front.statuses) == (5, [500])
     proposed.pop(0).reply(v2.REPLY.pack(200, 1, 1))
     while proposed:
@@ -69,7 +72,7 @@ def test_small_writes_that_wait_are_limited(monkeypatch):
     front, proposed = Front(), []
     front.member.calls.propose = lambda call, *_: proposed.append(call)
     for _ in range(100):
-        front.calls.send(v2.Request(v2.Action.SET, b"/k"), calls.GUEST, lambda code, *_: front.statuses.append(code))
+        front.calls.send(v2.Request(v2.Action.SET, b"/k"), GUEST, lambda code, *_: front.statuses.append(code))
     assert (len(proposed), front.statuses) == (47, [500] * 53)
 
 
@@ -88,7 +91,7 @@ def test_watches_are_limited_and_a_disconnect_frees_one(monkeypatch):
 
     def watch():
         exchange = Mock(target="/v2/keys/k", ended=False)
-        table.open(Request(exchange), v2.Request(v2.Action.WATCH, b"/k"), calls.GUEST, stream=False)
+        table.open(Request(exchange), v2.Request(v2.Action.WATCH, b"/k"), GUEST, stream=False)
         return exchange
 
     first, second, rejected = watch(), watch(), watch()

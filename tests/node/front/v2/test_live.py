@@ -173,8 +173,11 @@ def test_v2_password_and_certificate_auth_work_in_mtls_cluster():
         def client(at, name=None, auth=None):
             return stack.enter_context(V2(cluster.addresses[at], deployment.tls(name) if name else cluster.tls, auth))
 
-        wait_until(lambda: cluster.members[0].log_records("the v2 API is open"), "the warning")
-        root = client(0, auth=("root", "r"))
+        wait_until(lambda: cluster.members[0].log_records("v2 keys are denied"), "the warning")
+        assert client(1, "app").call("PUT", "auth/enable").status == 401
+        root = client(
+            0, "root", auth=("root", "r")
+        )  # Until v2 has authentication, its certificate counts: that of v3's root.
         role = {"role": "app", "permissions": {"kv": {"read": ["/app/*"], "write": ["/app/*"]}}}
         for path, body in (
             ("users/root", {"user": "root", "password": "r"}),
@@ -201,7 +204,7 @@ def test_v2_password_and_certificate_auth_work_in_mtls_cluster():
         by_certificate.close()
         event = by_certificate.get("/app/lock", wait="true", waitIndex=start + 1).json
         assert (event["action"], event["node"]["modifiedIndex"]) == ("expire", start + 1)
-        assert len(cluster.members[0].log_records("the v2 API is open")) == 1
+        assert len(cluster.members[0].log_records("v2 keys are denied")) == 1
 
 
 @pytest.mark.slow
