@@ -50,6 +50,8 @@ CLUSTER: Final = Command(
                 switch("dry-run", "Print the differences and change nothing."),
                 switch("check", "Print the differences, change nothing, and exit with 1 if there are any."),
                 switch("prune", "Also remove the users, roles and keyspaces' common names that the file's lists lack."),
+                switch("revoke-names", "With --prune, revoke each removed user's name that a pattern would give more."),
+                switch("allow-pattern", "With --prune, allow a removed user or pattern to gain a pattern's access."),
                 switch("allow-over-quota", "Allow lowering a quota below its use, which makes writes fail."),
             ),
             long_help=(

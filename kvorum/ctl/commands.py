@@ -330,7 +330,17 @@ ROOT: Final = Command(
             Command(
                 "add", "Add a user.", f"{_USERS}:user_add", "NAME[:PASSWORD]", _NEW_USER_FLAGS, formats=_KV_FORMATS
             ),
-            Command("delete", "Delete a user.", f"{_USERS}:user_delete", "NAME", formats=_KV_FORMATS),
+            Command(
+                "delete",
+                "Delete a user.",
+                f"{_USERS}:user_delete",
+                "NAME",
+                (
+                    switch("revoke-name", "First revoke the name, which locks out all certificates that have it."),
+                    switch("allow-pattern", "Delete it although a pattern then gives its certificates more access."),
+                ),
+                formats=_KV_FORMATS,
+            ),
             Command(
                 "get",
                 "Print a user's roles.",

@@ -13,7 +13,7 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import FORWARDED_USER, OWN_CALL, strip_bearer
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
-from kvorum.base.protocol.limits import V2_PROXY_HEADER
+from kvorum.base.protocol.limits import PROPOSAL_OVERHEAD_BYTES, V2_PROXY_HEADER
 from kvorum.base.protocol.relayed_renewals import PER_RENEWAL_TOKEN
 from kvorum.base.protocol.request_kinds import is_release
 from kvorum.base.tenancy.time_slices import TimeShare
@@ -169,10 +169,6 @@ class Member:
             self.stream_failures[api, RECEIVE] += 1
         elif reason is CancelReason.OVERFLOW:
             self.stream_failures[api, SEND] += 1
-
-
-PROPOSAL_OVERHEAD_BYTES: Final = 18
-"""The overhead of etcd's internal request, which counts toward the size limit (P3)."""
 
 
 def is_too_large(limits: Limits, body: bytes) -> bool:

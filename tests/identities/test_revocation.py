@@ -232,7 +232,7 @@ def test_agent_cannot_touch_the_keys_or_leases_of_another_and_is_audited_with_it
     site.ctl("user add agent-1 --no-password")
     with pytest.raises(EtcdError, match="permission denied"):
         first.put(KEY, "")
-    assert 'the pattern "agent-*" still admits' in site.run("user delete agent-1")[2]
+    assert 'the pattern "agent-*" still admits' in site.run("user delete agent-1 --allow-pattern")[2]
 
 
 def test_prefix_tenants_stay_confined_behind_a_proxy_with_credentials(site):

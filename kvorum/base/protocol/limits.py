@@ -5,6 +5,18 @@ from typing import Final
 MAX_NAME_BYTES: Final = 4096
 """User name limit, because every request carries the name. In a named keyspace it also applies to roles."""
 
+DEFAULT_MAX_REQUEST_BYTES: Final = 3 << 19
+
+PROPOSAL_OVERHEAD_BYTES: Final = 18
+"""The overhead of etcd's internal request, which counts toward the size limit (P3)."""
+
+# The next three decide the outcome of logged requests, so a change needs a capability.
+MAX_KEYSPACES: Final = 16_384
+MAX_USERS_BYTES: Final = 16 << 20
+"""Per named keyspace. As in etcd, NOSPACE does not restrict users."""
+AUTH_OBJECT_BYTES: Final = 512
+"""What each user and role counts toward that besides its row: an allowance for its objects in memory."""
+
 MAX_PATH_BYTES: Final = 4096
 
 V2_FORM_FACTOR: Final = 6

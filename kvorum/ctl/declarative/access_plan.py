@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.base.quoting import quoted
+from kvorum.ctl.declarative.deletion_plan import DeletionPlanner
 from kvorum.ctl.declarative.model import (
     ROOT,
     AddRole,
@@ -15,9 +16,9 @@ from kvorum.ctl.declarative.model import (
     DeclaredRole,
     DeclaredUser,
     DeleteRole,
-    DeleteUser,
     GrantRole,
     Note,
+    OnGain,
     Plan,
     RevokeRole,
     Scope,
@@ -35,13 +36,22 @@ from kvorum.ctl.declarative.writer import permission_text
 
 class AccessPlanner:
     def __init__(
-        self, plan: Plan, declaration: Declaration, state: State, *, prune: bool, callers: frozenset[str]
+        self,
+        plan: Plan,
+        declaration: Declaration,
+        state: State,
+        *,
+        prune: bool,
+        callers: frozenset[str],
+        on_gain: OnGain,
     ) -> None:
         self._plan = plan
         self._roles = declaration.roles
         self._users = declaration.users
         self._state = state
         self._prune = prune
+        self._deletions = DeletionPlanner(declaration, state, on_gain)
+        self._users_line = declaration.users_line
         self._protected = callers | {ROOT}
         self._patterns = [name for name, user in state.users.items() if user.is_pattern and user.roles]
         self._changes: list[Change] = []
@@ -66,6 +76,7 @@ class AccessPlanner:
             text = "users and roles have no effect until `kvorumctl auth enable`"
             self._plan.warnings.append(Note("cluster", "", text))
         self._plan.changes += self._changes
+        self._plan.problems += [(self._users_line, text) for text in self._deletions.problems]
         for stage, step in self._steps:
             self._plan.steps[stage].append(step)
 
@@ -173,14 +184,18 @@ class AccessPlanner:
         return None
 
     def _plan_unlisted_users(self, listed: Mapping[str, DeclaredUser]) -> None:
+        deleted = []
         for name in sorted(self._state.users.keys() - listed.keys() - {ROOT}):
             if not self._prune:
                 self._plan.unlisted.append(Note("user", name, "--prune removes it"))
             elif name in self._protected:
                 self._plan.skipped.append(Note("user", name, "it is the caller"))
             else:
-                stage = Stage.DELETE_PATTERNS if self._state.users[name].is_pattern else Stage.DELETE_USERS
-                self._add(Change("remove", "user", name), stage, DeleteUser(name))
+                deleted.append(name)
+        if deleted:
+            self._deletions.run(deleted)
+            self._changes += self._deletions.changes
+            self._steps += self._deletions.steps
 
 
 def _owner_text(name: str) -> str:

@@ -6,6 +6,7 @@ import asyncio
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -16,14 +17,16 @@ from kvorum.base.quoting import quoted
 from kvorum.ctl.certificate_files import read_common_name
 from kvorum.ctl.declarative import report, writer
 from kvorum.ctl.declarative.live import LiveCluster, StepFailed
-from kvorum.ctl.declarative.model import ROOT, InvalidFile, Plan, Stage, State
+from kvorum.ctl.declarative.model import ROOT, InvalidFile, OnGain, Plan, Server, Stage, State
 from kvorum.ctl.declarative.planner import Options, plan_apply
 from kvorum.ctl.declarative.reader import read_declaration
 from kvorum.ctl.session import Session, as_command_errors, create_client, to_command_error
+from kvorum.ctl.subcommands.cluster.certificates import read_revoked_names, store_revoked_names
 from kvorum.ctl.subcommands.cluster.update import report_overrides, store_settings
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command
 from kvorum.pb.operator_pb2 import ClusterSettings, Description
 from kvorum.server.status.drift import Drift
+from kvorum.tools.source.operator_client import OperatorClient
 
 MAX_PROBLEMS: Final = 20
 MAX_WARNINGS: Final = 20
@@ -38,7 +41,7 @@ class _Connection:
         self._context = context
         self._client = create_client(AsyncClient, context.session.client_kwargs)
         context.stack.push_async_callback(self._client.close)
-        self.cluster = LiveCluster(self._client, self._store_settings)
+        self.cluster = LiveCluster(self._client, self._store_settings, partial(store_revoked_names, context))
         self.default: Description | None = None
         self.overrides: list[Drift] = []
 
@@ -48,7 +51,11 @@ class _Connection:
             await session.log_in(self._client)
         with as_command_errors():
             self.default = None if session.keyspace else await self.cluster.describe()
-            return await self.cluster.read(self.default)
+            state = await self.cluster.read(self.default)
+        if session.keyspace:
+            member = await OperatorClient(self._context.keyspaces.connection).peek()
+            state = state._replace(max_request_bytes=member.max_request_bytes)
+        return state
 
     async def _store_settings(self, changes: ClusterSettings) -> None:
         assert self.default is not None, "only a member's plan has this step"
@@ -63,13 +70,16 @@ async def export(context: OperatorContext) -> None:
 @operator_command
 async def apply(context: OperatorContext) -> None:
     flags, session = context.flags, context.session
+    on_gain = _on_gain(session)
     data = _read_file(flags["file"])
     source = "standard input" if flags["file"] == "-" else flags["file"]
     with _file_errors(source):
         declaration = read_declaration(data)
         connection = _Connection(context)
         state = await connection.read()
-        options = Options(flags["prune"], flags["allow-over-quota"], _callers(session, state))
+        if flags["prune"] and state.server is not Server.ETCD:
+            state = state._replace(revoked=await read_revoked_names(context))
+        options = Options(flags["prune"], flags["allow-over-quota"], _callers(session, state), on_gain)
         plan = plan_apply(declaration, state, options)
     warnings = [f"{source}, line {line}: {text}" for line, text in declaration.warnings]
     for warning in _abridged([*warnings, *map(report.note_text, plan.warnings)], MAX_WARNINGS):
@@ -91,6 +101,16 @@ async def apply(context: OperatorContext) -> None:
     context.show(report.format_summary(plan, is_applied=is_applied), fields)
     if flags["check"] and plan.changes:
         raise CommandFailed("", EXIT_FAILED)
+
+
+def _on_gain(session: Session) -> OnGain:
+    on_gain = OnGain.STOP
+    for flag, choice in (("revoke-names", OnGain.REVOKE), ("allow-pattern", OnGain.ALLOW)):
+        if session.flags[flag]:
+            if not session.flags["prune"]:
+                raise CommandFailed(f"--{flag} needs --prune", EXIT_BAD_ARGUMENTS)
+            on_gain |= choice
+    return on_gain
 
 
 def _read_file(path: str) -> bytes:

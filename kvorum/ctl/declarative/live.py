@@ -66,7 +66,13 @@ class StepFailed(Exception):
 
 
 class LiveCluster:
-    def __init__(self, client: AsyncClient, update_cluster: Callable[[ClusterSettings], Awaitable[object]]) -> None:
+    def __init__(
+        self,
+        client: AsyncClient,
+        update_cluster: Callable[[ClusterSettings], Awaitable[object]],
+        revoke_names: Callable[[Sequence[str]], Awaitable[None]],
+    ) -> None:
+        self._revoke_names = revoke_names
         self._client = client
         self._update_cluster = update_cluster
         self.added_without_roles: list[str] = []
@@ -89,7 +95,7 @@ class LiveCluster:
         roles = [role async for role in long_jobs.map_concurrently(self._read_role, role_names)]
         return State(
             Server.KEYSPACE if is_kvorum else Server.ETCD,
-            {name: _permissions(role.perm, role.per_user) for name, role in zip(role_names, roles, strict=True)},
+            {name: permissions_of(role.perm, role.per_user) for name, role in zip(role_names, roles, strict=True)},
             dict(zip(user_names, users, strict=True)),
             auth_enabled=await _with_retries(self._client.auth_enabled),
         )
@@ -127,9 +133,10 @@ class LiveCluster:
                         raise StepFailed(step, error) from None
                 on_done()
 
-        for steps in plan.steps.values():
+        for stage, steps in plan.steps.items():
             pending = iter(steps)
-            await gather_or_cancel(*(work(pending) for _ in steps[:IN_FLIGHT]))
+            workers = 1 if stage in model.SEQUENTIAL_STAGES else IN_FLIGHT
+            await gather_or_cancel(*(work(pending) for _ in steps[:workers]))
 
     async def _execute(self, step: Step) -> None:
         client = self._client
@@ -154,6 +161,8 @@ class LiveCluster:
                 await client.grant_role(user, role)
             case model.RevokeRole(user, role):
                 await client.revoke_role(user, role)
+            case model.RevokeNames(names):
+                await self._revoke_names(names)
             case _:
                 assert_never(step)
 
@@ -203,7 +212,7 @@ class LiveCluster:
         if step.replaces == "readwrite":
             # If a role has several ranges that begin at one key, etcd may add the grant beside the old one.
             role = await self._read_role(step.role)
-            if _permissions(role.perm, role.per_user).get(step.scope) != step.access:
+            if permissions_of(role.perm, role.per_user).get(step.scope) != step.access:
                 await self._revoke(step.role, step.scope)
                 await self._grant(step.role, step.scope, step.access)
 
@@ -235,7 +244,7 @@ def _member_state(default: Description, keyspaces: Sequence[Keyspace]) -> State:
         names = frozenset(user.pattern_roles if is_pattern else user.roles)
         users[user.name.decode()] = User(names, is_pattern, user.options.no_password)
     for role in (identity.StoredRole.FromString(item.SerializeToString()) for item in default.users.roles):
-        roles[role.name.decode()] = _permissions(role.keyPermission, role.per_user if has_identities else ())
+        roles[role.name.decode()] = permissions_of(role.keyPermission, role.per_user if has_identities else ())
     stored = default.cluster_settings
     settings = KeyspaceSettings(stored.quota_bytes if stored.HasField("quota_bytes") else None)
     if stored.HasField("retention"):
@@ -243,7 +252,16 @@ def _member_state(default: Description, keyspaces: Sequence[Keyspace]) -> State:
             retention_seconds=stored.retention_seconds, retention_revisions=stored.retention_revisions
         )
     keyspace = Keyspace("", state_name(default.entry), default.keys, default.used_bytes, settings)
-    return State(Server.MEMBER, roles, users, keyspace, keyspaces, default.quota_bytes, default.users.enabled)
+    return State(
+        Server.MEMBER,
+        roles,
+        users,
+        keyspace,
+        keyspaces,
+        default.quota_bytes,
+        default.users.enabled,
+        default.max_request_bytes,
+    )
 
 
 def _cluster_settings(settings: KeyspaceSettings) -> ClusterSettings:
@@ -252,7 +270,7 @@ def _cluster_settings(settings: KeyspaceSettings) -> ClusterSettings:
     return ClusterSettings(quota_bytes=settings.quota_bytes, retention_seconds=settings.retention_seconds)
 
 
-def _permissions(plain: Iterable[Permission], per_user: Iterable[Permission]) -> Permissions:
+def permissions_of(plain: Iterable[Permission], per_user: Iterable[Permission]) -> Permissions:
     permissions: dict[Scope, Access] = {}
     for is_per_user, group in ((False, plain), (True, per_user)):
         for permission in group:

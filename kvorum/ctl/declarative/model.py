@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import Enum, auto
+from enum import Enum, Flag, auto
 from typing import Final, Literal, NamedTuple
 
+from kvorum.base.protocol.limits import DEFAULT_MAX_REQUEST_BYTES
 from kvorum.client.calls.auth import Access
 from kvorum.client.values import Keyspace, KeyspaceSettings
 
@@ -60,6 +61,7 @@ class DeclaredUser(NamedTuple):
 class DeclaredRole(NamedTuple):
     permissions: Permissions
     lines: Mapping[Scope, int]
+    line: int
 
 
 class Declaration(NamedTuple):
@@ -69,6 +71,15 @@ class Declaration(NamedTuple):
     keyspaces: Mapping[str, DeclaredSettings] | None = None
     keyspaces_line: int = 0
     warnings: Sequence[tuple[int, str]] = ()
+    users_line: int = 0
+
+
+class OnGain(Flag):
+    """What an apply may do if a name that it deletes would gain access from a pattern. It prefers to revoke."""
+
+    STOP = 0
+    REVOKE = auto()
+    ALLOW = auto()
 
 
 # The cluster.
@@ -89,6 +100,11 @@ class User(NamedTuple):
     """Only a member reports it."""
 
 
+class RevokedNames(NamedTuple):
+    names: frozenset[str]
+    max_count: int
+
+
 class State(NamedTuple):
     server: Server
     roles: Mapping[str, Permissions]
@@ -100,6 +116,10 @@ class State(NamedTuple):
     effective_quota_bytes: int = 0
     """The responding member's, which may come from a flag."""
     auth_enabled: bool = False
+    max_request_bytes: int = DEFAULT_MAX_REQUEST_BYTES
+    """Only a member reports it."""
+    revoked: RevokedNames | None = None
+    """None if the caller cannot revoke names here. They are read only for --prune."""
 
 
 # The steps. Each is one idempotent request.
@@ -167,12 +187,17 @@ class RevokeRole:
     role: str
 
 
-AccessStep = AddRole | DeleteRole | SetPermission | AddUser | DeleteUser | GrantRole | RevokeRole
+@dataclass(frozen=True)
+class RevokeNames:
+    names: tuple[str, ...]
+
+
+AccessStep = AddRole | DeleteRole | SetPermission | AddUser | DeleteUser | GrantRole | RevokeRole | RevokeNames
 Step = UpdateCluster | CreateKeyspace | UpdateKeyspace | AccessStep
 
 
 class Stage(Enum):
-    """The order of the steps. Those of one stage do not depend on each other.
+    """The order of the steps. Those of one stage do not depend on each other, except in SEQUENTIAL_STAGES.
 
     All grants precede all revocations, so a client never lacks a permission that it has before and after.
     """
@@ -185,15 +210,22 @@ class Stage(Enum):
     ADD_PATTERNS = auto()
     """Patterns come after users and go before them, so that a name never passes through a pattern on its way."""
     GRANT_ROLES = auto()
+    REVOKE_NAMES = auto()
     DELETE_PATTERNS = auto()
     DELETE_USERS = auto()
     """It precedes the revocations, so that a name falls back to its pattern before its roles lose anything."""
     REVOKE = auto()
+    DELETE_PATTERNS_LATE = auto()
+    DELETE_USERS_LATE = auto()
+    """These two are for names that would gain what their pattern has only until the revocations."""
     DELETE_ROLES = auto()
     RELEASE_IDENTITIES = auto()
     """Only one keyspace can have an identity, so its old owner goes first."""
     KEYSPACES = auto()
 
+
+SEQUENTIAL_STAGES: Final = (Stage.DELETE_PATTERNS, Stage.DELETE_PATTERNS_LATE)
+"""A pattern's names fall back to a shorter one, so that must go first."""
 
 Kind = Literal["cluster", "role", "user", "keyspace"]
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvorum.ctl.declarative.access_plan import AccessPlanner
-from kvorum.ctl.declarative.model import Declaration, InvalidFile, Plan, Server, State
+from kvorum.ctl.declarative.limits import exceeded_limits
+from kvorum.ctl.declarative.model import Declaration, InvalidFile, OnGain, Plan, Server, State
 from kvorum.ctl.declarative.settings_plan import SettingsPlanner
 
 
@@ -14,6 +15,7 @@ class Options(NamedTuple):
     allow_over_quota: bool = False
     callers: frozenset[str] = frozenset()
     """The user names by which the cluster may know the caller."""
+    on_gain: OnGain = OnGain.STOP
 
 
 def plan_apply(declaration: Declaration, state: State, options: Options) -> Plan:
@@ -26,9 +28,10 @@ def plan_apply(declaration: Declaration, state: State, options: Options) -> Plan
         lines = {**declaration.cluster.lines, "keyspaces": declaration.keyspaces_line}
         text = "needs a kvorum member as the endpoint, and no --keyspace; only users and roles can be applied here"
         plan.problems += [(line, f"{key} {text}") for key, line in lines.items() if line]
-    AccessPlanner(plan, declaration, state, prune=options.prune, callers=options.callers).run()
+    AccessPlanner(plan, declaration, state, prune=options.prune, callers=options.callers, on_gain=options.on_gain).run()
     if state.server is Server.MEMBER:
         settings.plan_keyspaces(declaration.keyspaces or {})
+    plan.problems += exceeded_limits(plan, declaration, state)
     if plan.problems:
         raise InvalidFile(*plan.problems)
     return plan

@@ -115,6 +115,7 @@ class _Reader:
             users=self._users(users) if users else None,
             keyspaces=self._keyspaces(keyspaces) if keyspaces else None,
             keyspaces_line=keyspaces.line if keyspaces else 0,
+            users_line=users.line if users else 0,
             warnings=sorted(set(self._warnings)),
         )
 
@@ -224,10 +225,10 @@ class _Reader:
             elif not isinstance(entry.value, SequenceNode):
                 self.problems.append((entry.line, f"role {quoted(name)} must be a list of permissions, or [] for none"))
             else:
-                roles[name] = self._role(entry.value)
+                roles[name] = self._role(entry.value, entry.line)
         return roles
 
-    def _role(self, node: SequenceNode) -> DeclaredRole:
+    def _role(self, node: SequenceNode, line: int) -> DeclaredRole:
         permissions: dict[Scope, Access] = {}
         lines = {}
         for item in node.value:
@@ -242,7 +243,7 @@ class _Reader:
                 lines[scope] = _line(item)
                 if USER_VARIABLE in scope.key and "per-user" not in entries:
                     self._warnings.append((_line(item), "without `per-user: true`, {user} is literal text"))
-        return DeclaredRole(permissions, lines)
+        return DeclaredRole(permissions, lines, line)
 
     def _switch(self, entries: dict[str, _Entry], key: str) -> bool | None:
         if key not in entries:

@@ -54,6 +54,8 @@ def step_subject(step: Step) -> str:
             return _subject("keyspace", name)
         case model.AddRole(name) | model.DeleteRole(name) | model.SetPermission(name):
             return _subject("role", name)
+        case model.RevokeNames():
+            return "revoking names"
         case _:
             return _subject("user", step.user)
 

@@ -1,10 +1,12 @@
 """The v2 commands `user`, `role` and `auth`."""
 
+import os
 from typing import Any
 
 from kvorum.base.cli.commands import CommandFailed
+from kvorum.base.quoting import quoted
 from kvorum.ctl.text.stdin import prompt_password
-from kvorum.ctl.v2.session import Session, admin_command, write
+from kvorum.ctl.v2.session import Session, admin_command, flag_or_env, write
 from kvorum.tools.v2_client.client import Request, normalize_key
 from kvorum.tools.v2_client.responses import json_field, json_list, json_strings
 
@@ -49,14 +51,47 @@ def user_get(session: Session) -> None:
 @admin_command
 def user_list(session: Session) -> None:
     session.require_arguments(0)
-    write("".join(f"{json_field(user, 'user', '')}\n" for user in json_list(_call(session, "GET", "users"), "users")))
+    write("".join(f"{name}\n" for name in _user_names(session)))
 
 
 @admin_command
 def user_remove(session: Session) -> None:
     name = _name_argument(session, "username")
+    has_certificate = bool(flag_or_env(session.flags, os.environ, "cert-file"))
+    if has_certificate and not session.flags["allow-guest"] and _gains_as_guest(session, name):
+        raise CommandFailed(
+            f"deleting {quoted(name)} gives its certificates MORE access, because they then have the role guest",
+            hint="Restrict guest first, or keep the user and revoke its roles. To accept that, pass --allow-guest.",
+        )
     _call(session, "DELETE", f"users/{name}")
     write(f"User {name} removed\n")
+
+
+def _gains_as_guest(session: Session, name: str) -> bool:
+    """With mTLS, a certificate that names a user cannot act as guest, and any other does."""
+    if not json_field(_call(session, "GET", "enable"), "enabled", False):
+        return False
+    user = session.client.send(Request("GET", f"/v2/auth/users/{name}"))
+    guest = session.client.send(Request("GET", "/v2/auth/roles/guest"))
+    if guest.status == 404:
+        return False
+    # A user with a role that no longer exists cannot be read, and counts as having none.
+    roles = [] if user.status == 404 else json_list(user.json_or_raise(), "roles")
+    for access in ("read", "write"):
+        held = [path for role in roles for path in _paths(role, access)]
+        for path in _paths(guest.json_or_raise(), access):
+            if not any(path == own or (own.endswith("*") and path.startswith(own[:-1])) for own in held):
+                return name in _user_names(session)
+    return False
+
+
+def _user_names(session: Session) -> list[str]:
+    return [json_field(user, "user", "") for user in json_list(_call(session, "GET", "users"), "users")]
+
+
+def _paths(role: Any, access: str) -> list[str]:
+    permissions = json_field(json_field(role, "permissions", dict[str, Any]()), "kv", dict[str, Any]())
+    return json_strings(permissions, access)
 
 
 @admin_command
@@ -81,10 +116,9 @@ def role_add(session: Session) -> None:
 @admin_command
 def role_get(session: Session) -> None:
     role = _call(session, "GET", f"roles/{_name_argument(session, 'role name')}")
-    permissions = json_field(json_field(role, "permissions", dict[str, Any]()), "kv", dict[str, Any]())
     write(f"Role: {json_field(role, 'role', '')}\n")
     for access in ("read", "write"):
-        write(f"KV {access.title()}:\n" + "".join(f"\t{path}\n" for path in json_strings(permissions, access)))
+        write(f"KV {access.title()}:\n" + "".join(f"\t{path}\n" for path in _paths(role, access)))
 
 
 @admin_command

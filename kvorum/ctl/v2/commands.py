@@ -38,6 +38,7 @@ _WATCH_FLAGS: Final = (
     Flag("after-index", UINT, 0, "Start with the first event after this index; 0 means new events only."),
 )
 _ROLES: Final = Flag("roles", REPEATED, (), "Name of a role; repeat the flag for several.")
+_ALLOW_GUEST: Final = switch("allow-guest", "Delete it although its certificates then get more access as guests.")
 _PERMISSION_FLAGS: Final = (
     text("path", "Key of the permission, or a prefix followed by *."),
     switch("read", "Select the read permission."),
@@ -144,7 +145,7 @@ ROOT: Final = Command(
                 _command("auth:user_add", "add", "Create a user, or set its password.", "NAME[:PASSWORD]"),
                 _command("auth:user_get", "get", "Print a user's roles.", "NAME"),
                 _command("auth:user_list", "list", "List the users."),
-                _command("auth:user_remove", "remove", "Delete a user.", "NAME"),
+                _command("auth:user_remove", "remove", "Delete a user.", "NAME", _ALLOW_GUEST),
                 _command("auth:user_passwd", "passwd", "Change a user's password.", "NAME"),
                 _command("auth:user_change", "grant", "Grant roles to a user.", "NAME", _ROLES),
                 _command("auth:user_change", "revoke", "Revoke roles from a user.", "NAME", _ROLES),

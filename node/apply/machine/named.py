@@ -14,6 +14,7 @@ from sortedcontainers import SortedList
 
 from kvorum import errors
 from kvorum.base.protocol import keyspaces
+from kvorum.base.protocol.limits import MAX_KEYSPACES, MAX_USERS_BYTES
 from kvorum.base.protocol.tombstones import is_tombstone
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.tenant_settings import MAX_WEIGHT
@@ -60,11 +61,8 @@ PURGING: Final = b"p"
 CREATED: Final = b"N"
 """The row of the number of keyspaces ever created. It is the lower half of an ID, so no ID is used twice."""
 
-# These limits decide the outcome of logged requests, so a change needs a capability.
-MAX_KEYSPACES: Final = 16_384
 MAX_ALARMS: Final = 64
-MAX_USERS_BYTES: Final = 16 << 20
-"""Per keyspace. As in etcd, NOSPACE restricts neither alarms nor users."""
+"""Per keyspace, also under NOSPACE. It decides the outcome of logged requests, so a change needs a capability."""
 
 LEASE_BYTES: Final = 256
 """Each lease counts this much toward the quota: about its size in memory."""

@@ -66,8 +66,7 @@ _IDENTITY_METHODS: Final[dict[type, Any]] = {
 }
 
 
-def _send_and_print(invocation: Invocation, request: Any, success_text: str) -> Any:
-    """Returns the response."""
+def _send_and_print(invocation: Invocation, request: Any, success_text: str) -> None:
     session = Session(invocation)
     try:
         reply = session.call(request, method=_IDENTITY_METHODS.get(type(request)))
@@ -76,7 +75,6 @@ def _send_and_print(invocation: Invocation, request: Any, success_text: str) -> 
             raise CommandFailed("--pattern and --per-user require kvorum's members and proxies, not etcd's") from None
         raise
     session.show(reply, lambda: success_text + "\n")
-    return reply
 
 
 # Users.
@@ -120,8 +118,17 @@ def user_add(invocation: Invocation) -> None:
 
 def user_delete(invocation: Invocation) -> None:
     (name,) = invocation.require_arguments(1, "user delete command requires user name as its argument")
-    reply = _send_and_print(invocation, AuthUserDeleteRequest(name=name), f"User {name} deleted")
-    if pattern := UserDeleteResponse.FromString(reply.SerializeToString()).pattern:
+    session = Session(invocation)
+    users = session.call(AuthUserListRequest()).users
+    possible_patterns = [user for user in users if user != name and user.endswith("*") and name.startswith(user[:-1])]
+    is_revoked = False
+    if possible_patterns or invocation.flags["revoke-name"]:
+        from kvorum.ctl.subcommands.cluster.user_deletion import prepare_deletion
+
+        is_revoked = prepare_deletion(session, name, possible_patterns)
+    reply = session.call(AuthUserDeleteRequest(name=name))
+    session.show(reply, lambda: f"User {name} deleted\n")
+    if not is_revoked and (pattern := UserDeleteResponse.FromString(reply.SerializeToString()).pattern):
         text = f"the pattern {quoted(pattern)} still admits a certificate with the name {quoted(name)}"
         print(f"Warning: {text}. To cut it off, run `kvorumctl certificate revoke --name`.", file=sys.stderr)
 

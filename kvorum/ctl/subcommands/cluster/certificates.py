@@ -13,10 +13,12 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, MAX_REVOKED, TenantMark
 from kvorum.base.quoting import quoted
+from kvorum.base.tenancy import tenant_settings
 from kvorum.base.tenancy.tenant_settings import revoked_names_error, settings_error
 from kvorum.client import api
 from kvorum.client.keyspace import LIST
 from kvorum.ctl.certificate_files import read_client_certificate
+from kvorum.ctl.declarative.model import RevokedNames
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.known_names import connected_clients, keyspace_label, warn_of_unknown_names
@@ -35,7 +37,8 @@ from kvorum.pb.operator_pb2 import (
     RevokeRequest,
     Settings,
 )
-from kvorum.tools.source.interfaces import with_retries
+from kvorum.tools.source.etcd import is_unimplemented
+from kvorum.tools.source.interfaces import ReplicationError, with_retries
 from kvorum.tools.source.operator_client import OperatorClient
 
 REVOKE: Final = api.Method(methods.OPERATOR_REVOKE, RevokeRequest, IdentitiesResponse)
@@ -133,6 +136,26 @@ async def _apply(context: OperatorContext, entry: CatalogEntry | None, request: 
 async def _identities(context: OperatorContext) -> Identities:
     read = partial(context.keyspaces.connection.call, LIST, ListRequest(names=[""], known_identities=0))
     return (await with_retries(read)).identities
+
+
+async def read_revoked_names(context: OperatorContext) -> RevokedNames | None:
+    """Those of the selected keyspace. Returns None where the caller cannot revoke any: at a proxy, or at etcd."""
+    keyspace = context.session.keyspace
+    try:
+        identities = await _identities(context)
+    except ReplicationError as error:
+        if not is_unimplemented(error):
+            raise
+        return None
+    if keyspace is None:
+        return RevokedNames(frozenset(identities.revoked_names), MAX_REVOKED)
+    settings = (await context.keyspaces.find(keyspace)).entry.settings
+    return RevokedNames(frozenset(settings.revoked_names), tenant_settings.MAX_REVOKED)
+
+
+async def store_revoked_names(context: OperatorContext, names: Sequence[str]) -> None:
+    """Adds the names to the selected keyspace's list."""
+    await _apply(context, await _selected_keyspace(context), EditRevocationsRequest(revoke_names=names))
 
 
 async def _revoke_names(context: OperatorContext) -> None:

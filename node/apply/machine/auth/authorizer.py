@@ -9,8 +9,9 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final, Protocol
 
 from kvorum import errors
+from kvorum.base.protocol.intervals import Intervals
 from kvorum.errors import ApiError
-from kvorum.node.apply.machine.auth.permissions import Intervals, Permissions
+from kvorum.node.apply.machine.auth.permissions import Permissions
 from kvorum.node.apply.machine.auth.users import AuthStore
 from kvorum.node.apply.mvcc.steps import Steps, Work
 from kvorum.node.check import check_range

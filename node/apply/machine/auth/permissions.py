@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import islice
 from operator import itemgetter
 from typing import Final
 
 from kvorum.base.protocol.identities import USER_VARIABLE, expand_template
+from kvorum.base.protocol.intervals import Intervals, Range
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.pb.auth_pb2 import Permission
 
@@ -29,61 +28,8 @@ _CACHE_ENTRY_BYTES: Final = 128
 _PERMISSIONS_BYTES: Final = 700
 _RANGE_BYTES: Final = 130
 
-Range = tuple[bytes, bytes]
-
 Charge = Callable[[int], None]
 """Accounts for bytes of memory that belong to one caller."""
-
-
-class Intervals:
-    """A set of key ranges, merged where they touch or overlap, so that a query needs to match only one."""
-
-    __slots__ = ("_bounds",)
-
-    def __init__(self, ranges: Iterable[Range]) -> None:
-        """Ranges follow the API: an empty end means one key, a single zero byte means unbounded."""
-        bounds: list[bytes] = []  # sorted, alternating start and end; an unbounded last range has no end
-        intervals = [(start, None if end == FROM_KEY else end or start + b"\0") for start, end in ranges]
-        for start, end in sorted(intervals, key=itemgetter(0)):
-            if end is not None and end <= start:
-                continue  # older etcd releases accepted such ranges
-            if bounds and start <= bounds[-1]:
-                start = bounds[-2]
-                end = None if end is None else max(end, bounds[-1])
-                del bounds[-2:]
-            bounds.append(start)
-            if end is None:
-                break
-            bounds.append(end)
-        self._bounds = bounds
-
-    @property
-    def parity(self) -> Callable[[bytes], int]:
-        """Returns a C-level function that counts the bounds before a key: odd if the key is covered."""
-        return partial(bisect_right, self._bounds)
-
-    def covers(self, start: bytes, end: bytes) -> bool:
-        index = bisect_right(self._bounds, start)
-        if not index & 1:
-            return False
-        return index == len(self._bounds) or (end != FROM_KEY and end <= self._bounds[index])
-
-    def within(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
-        """The covered parts of [start, end), in order. An end of None is unbounded."""
-        bounds = self._bounds
-        for index in range(bisect_right(bounds, start) & ~1, len(bounds), 2):
-            first = max(start, bounds[index])
-            if end is not None and first >= end:
-                return
-            last = bounds[index + 1] if index + 1 < len(bounds) else end
-            yield first, last if last is None or end is None else min(last, end)
-
-    def covers_all(self, keys: Collection[bytes]) -> bool:
-        """Whether all keys are covered. Usually one range contains the first and last key (50 us for 1000 keys, against
-        500 us to check each), or an arbitrary key is already outside."""
-        if not all(self.covers(key, b"") for key in islice(keys, 1)):
-            return False
-        return not keys or self.covers(min(keys), max(keys) + b"\0") or all(self.covers(key, b"") for key in keys)
 
 
 class _Overlay(Intervals):

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.base.protocol.access_losses import ANY_USER, EVERYTHING, Loss, LossLog
 from kvorum.base.protocol.identities import USER_VARIABLE, pattern_error, template_error
+from kvorum.base.protocol.limits import AUTH_OBJECT_BYTES
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.auth.permissions import Permissions, PermissionsCache
@@ -60,8 +61,6 @@ from kvorum.pb.rpc_pb2 import (
 
 ROOT: Final = "root"
 """The name of the mandatory user, and of the role with full access."""
-
-_OBJECT_BYTES: Final = 512
 
 NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
 """The login error for a user created without a password (A8)."""
@@ -294,7 +293,7 @@ class AuthStore:
         for row, value in rows:
             self.size_bytes -= self._sizes.pop(row, 0)
             if value is not None:
-                self._sizes[row] = len(row) + len(value) + _OBJECT_BYTES
+                self._sizes[row] = len(row) + len(value) + AUTH_OBJECT_BYTES
                 self.size_bytes += self._sizes[row]
         return rows
 

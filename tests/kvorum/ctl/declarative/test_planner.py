@@ -7,7 +7,7 @@ import pytest
 
 from kvorum import Keyspace, KeyspaceSettings
 from kvorum.ctl.declarative import report
-from kvorum.ctl.declarative.model import InvalidFile, Scope, Server, Stage, User
+from kvorum.ctl.declarative.model import SEQUENTIAL_STAGES, InvalidFile, Scope, Server, Stage, User
 from kvorum.ctl.declarative.planner import Options, plan_apply
 from kvorum.ctl.declarative.reader import read_declaration
 from kvorum.ctl.declarative.writer import export
@@ -23,7 +23,11 @@ def plan(text, state=EMPTY, **options):
 
 def steps_of(planned, rng=None):
     """The steps of a stage run concurrently, so any order of them must work."""
-    return [step for steps in planned.steps.values() for step in (rng.sample(steps, len(steps)) if rng else steps)]
+    return [
+        step
+        for stage, steps in planned.steps.items()
+        for step in (rng.sample(steps, len(steps)) if rng and stage not in SEQUENTIAL_STAGES else steps)
+    ]
 
 
 def run(planned, state, rng=None):

@@ -5,9 +5,9 @@ from collections import Counter
 
 import pytest
 
+from kvorum.base.protocol.intervals import Intervals
 from kvorum.base.protocol.ranges import covers
 from kvorum.base.protocol.usage import folder_of
-from kvorum.node.apply.machine.auth.permissions import Intervals
 from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT
 from kvorum.node.apply.reads import usage

@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvorum.base.protocol.intervals import Intervals
 from kvorum.base.protocol.ranges import FROM_KEY, covers
-from kvorum.node.apply.machine.auth.permissions import Intervals, Permissions
+from kvorum.node.apply.machine.auth.permissions import Permissions
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.pb.auth_pb2 import Permission
 
