@@ -35,9 +35,9 @@ class Console:
 
 
 @contextmanager
-def running_console(server, flags="", program=None, stop=signal.SIGINT):
+def running_console(server, flags="", program=None, stop=signal.SIGINT, port=0):
     """Also asserts that the command exits cleanly, and prints nothing but the URL and its hint."""
-    command = kvorumctl_command(server, f"{flags} console")
+    command = kvorumctl_command(server, f"{flags} console --port={port}")
     command[:1] = program or command[:1]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:

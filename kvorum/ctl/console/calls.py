@@ -18,7 +18,9 @@ from kvorum.ctl.session import REQUEST_BYTES, Session, create_client
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.server.json_api.gateway import JsonGateway
-from kvorum.server.json_api.routes import METHODS
+from kvorum.server.json_api.routes import EDIT_REVOCATIONS, METHODS
+
+_ROUTES: Final = METHODS | {EDIT_REVOCATIONS.path: EDIT_REVOCATIONS}
 
 MAX_KEYSPACES: Final = 8
 """Each keyspace that an operator switches into has its own connections. The least recently used are closed."""
@@ -34,7 +36,7 @@ class Calls:
         self._tasks: set[asyncio.Task[None]] = set()
         self._thread = SideThread(loop)
         self.gateway = JsonGateway(
-            unary=dict.fromkeys(methods.UNARY, self._on_call),
+            unary=dict.fromkeys([*methods.UNARY, EDIT_REVOCATIONS.path], self._on_call),
             streams={methods.WATCH: lambda stream, head: _Watch(stream, lambda: self._core_for(head), self.spawn)},
             call_later=loop.call_later,
             run_in_thread=self._thread.run,
@@ -82,7 +84,7 @@ class Calls:
         self.spawn(self._forward(call, head, message))
 
     async def _forward(self, call: ServerCall, head: Any, message: bytes) -> None:
-        method = api.Method(*METHODS[head.path][:3])
+        method = api.Method(*_ROUTES[head.path][:3])
         try:
             endpoint = await self._leader_url() if head.path == methods.MOVE_LEADER else None
             response = await self._core_for(head).call(method, method.request.FromString(message), endpoint=endpoint)

@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from hashlib import sha256
 from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
@@ -65,6 +66,11 @@ class Pages:
         if kwargs["tls"] and kwargs["tls"].certificate and not (self._user or self._keyspace or kwargs["token"]):
             self._user = read_common_name(Path(kwargs["tls"].certificate))
         self._is_proxy = False
+        self._cluster_id = 0
+        certificate = (
+            Path(kwargs["tls"].certificate).read_bytes() if kwargs["tls"] and kwargs["tls"].certificate else b""
+        )
+        self._selection = [session.endpoints, self._keyspace, kwargs["token"], certificate.hex()]
         self._view = ClusterView(0, self._list_members, self._local_report, self, loop.time, loop.call_later)
         self._pages: dict[str, Callable[[Request], Awaitable[Any]]] = {"session": self._session}
         self._pages["keyspace-prefix"] = self._keyspace_prefix
@@ -73,7 +79,9 @@ class Pages:
 
     async def check_access(self) -> None:
         """Listing the members needs a login, but no permission or quorum. A proxy lists itself, without an ID."""
-        self._is_proxy = not all(member.ID for member in (await self._members()).members)
+        listed = await self._members()
+        self._is_proxy = not all(member.ID for member in listed.members)
+        self._cluster_id = listed.header.cluster_id
         try:  # Only a call that requires root shows whether a certificate names a user.
             await self._core.call(api.ROLE_LIST, rpc.AuthRoleListRequest(), timeout=PROBE_TIMEOUT_S)
         except EtcdError as error:  # The console also serves other users, a standby, and a cluster without a quorum.
@@ -97,14 +105,19 @@ class Pages:
 
     async def _session(self, request: Request) -> dict[str, Any]:
         served, notice = "keyspace" if self._keyspace else "member", None
+        tenant = None
         if self._is_proxy and not self._keyspace:
             try:
-                served = "proxy" if (await self._usage(request))["tenant"] is None else "tenants"
+                usage = await self._usage(request)
+                tenant = [usage["tenant"], usage.get("keyspace")]
+                served = "proxy" if usage["tenant"] is None else "tenants"
             except EtcdError as error:
                 if error.code != Code.FAILED_PRECONDITION:  # An outage passes, so it must not decide the tab's pages.
                     raise
                 served, notice = "tenants", error.message
-        return {"served": served, "user": self._user, "keyspace": self._keyspace, "notice": notice}
+        # The pages keep drafts and URLs apart by this. At a proxy, the credentials select the keys.
+        scope = sha256(orjson.dumps([self._cluster_id, self._selection, tenant])).hexdigest()
+        return {"scope": scope, "served": served, "user": self._user, "keyspace": self._keyspace, "notice": notice}
 
     async def _keyspace_prefix(self, request: Request) -> str:
         return await self._calls.look_up_prefix(request.query.get("name", [""])[0])

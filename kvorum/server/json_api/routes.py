@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from kvorum.base.protocol.methods import JSON_PATHS, ROLE_GET, USER_CHANGE_PASSWORD
-from kvorum.pb import election_pb2, identity_pb2, lock_pb2, rpc_pb2
+from kvorum.base.protocol.methods import JSON_PATHS, OPERATOR_EDIT_REVOCATIONS, ROLE_GET, USER_CHANGE_PASSWORD, USER_GET
+from kvorum.pb import election_pb2, identity_pb2, lock_pb2, operator_pb2, rpc_pb2
 
 
 class JsonRoute(NamedTuple):
@@ -41,6 +41,13 @@ METHODS: Final = _methods()
 ROUTES: Final = {http_path: METHODS[path] for http_path, path in JSON_PATHS.items()}
 # The console also reads kvorum's own fields, which strict clients of etcd's paths would reject as unknown.
 ROUTES["/v3/kvorum/role/get"] = METHODS[ROLE_GET]._replace(reply=identity_pb2.RoleGetResponse)
+ROUTES["/v3/kvorum/user/get"] = METHODS[USER_GET]._replace(reply=identity_pb2.UserGetResponse)
 ROUTES["/v3/kvorum/user/changepw"] = METHODS[USER_CHANGE_PASSWORD]._replace(
     reply=identity_pb2.UserChangePasswordResponse
 )
+
+EDIT_REVOCATIONS: Final = JsonRoute(
+    OPERATOR_EDIT_REVOCATIONS, operator_pb2.EditRevocationsRequest, operator_pb2.IdentitiesResponse, False, False
+)
+"""The console revokes the name of a user that it deletes. Only members serve that."""
+ROUTES["/v3/kvorum/revocations/edit"] = EDIT_REVOCATIONS

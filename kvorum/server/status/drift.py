@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from math import inf
 from typing import Final, NamedTuple
 
 from kvorum.base.protocol.cluster_settings import NONE, QUOTA, RETENTION, REVISIONS, format_quota
@@ -61,10 +63,44 @@ def _compare_members(members: Sequence[Facts], name: str) -> Drift | None:
     if name not in (QUOTA, RETENTION) or not flagged or not all(member.settings for member in members):
         step = f"Give all the same value, one at a time: `kvorum install member --{name}=VALUE`, or edit that flag."
         return Drift(text, step)
-    values = {setting.value for _, setting in flagged}
-    update = _update_flags(name, values.pop() if len(values) == 1 else "VALUE")
+    wanted = _common_quota(members) if name == QUOTA else _majority([setting.value for _, setting in settings])
+    if any(setting.value == wanted and setting.source != "flag" for _, setting in settings):
+        return Drift(text, _removal_step(name, [member for member, setting in flagged if setting.value != wanted]))
+    update = _update_flags(name, wanted or "VALUE")
     removal = _removal_step(name, [member for member, _ in flagged])
     return Drift(text, f"Store one for all members with `kvorumctl cluster update {update}`. {removal}")
+
+
+def _majority(values: Sequence[str]) -> str | None:
+    value, count = Counter(values).most_common(1)[0]
+    return value if 2 * count > len(values) else None
+
+
+def _common_quota(members: Sequence[Facts]) -> str | None:
+    """The quota of the majority or else the largest, among those that hold the data. None if none does."""
+    used_bytes = max(member.used_bytes for member in members)
+    sufficient = {
+        member.settings[QUOTA].value: _capacity(member) for member in members if _capacity(member) > used_bytes
+    }
+    majority = _majority([member.settings[QUOTA].value for member in members])
+    return majority if majority in sufficient else max(sufficient, key=sufficient.__getitem__, default=None)
+
+
+def _capacity(member: Facts) -> float:
+    return member.quota_bytes if member.quota_bytes > 0 else inf
+
+
+def own_quota_step(member: Facts, members: Sequence[Facts]) -> str | None:
+    """How to raise the quota of a member whose flag overrides the cluster's. None if it has no such flag."""
+    if QUOTA not in member.settings or member.settings[QUOTA].source != "flag":
+        return None
+    unflagged = [other for other in members if QUOTA in other.settings and other.settings[QUOTA].source != "flag"]
+    if any(_capacity(other) > max(_capacity(member), member.used_bytes) for other in unflagged):
+        return f"Its own --{QUOTA} is below the others' quota. {_removal_step(QUOTA, [member])}"
+    return (
+        f"Raise its own --{QUOTA}, and that of each other member that has one: "
+        f"run `kvorum install member --{QUOTA}=SIZE`, or edit that flag and restart the member."
+    )
 
 
 def _setting_of(member: Facts, name: str) -> Setting | None:

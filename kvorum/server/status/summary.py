@@ -17,7 +17,7 @@ from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, reporting_workers,
 from kvorum.server.status.ages import DAY_S, STALE_S, format_age
 from kvorum.server.status.backup import BackupState
 from kvorum.server.status.certificates import Certificates, label_of
-from kvorum.server.status.drift import find_drift
+from kvorum.server.status.drift import find_drift, own_quota_step
 from kvorum.server.status.facts import Facts
 
 MAX_LAG_ENTRIES: Final = 1000
@@ -291,10 +291,13 @@ class Cluster:
     def _alarm_problems(self) -> Iterator[Problem]:
         names = {member.id: member.label for member in self._members}
         full_disks = ", ".join(member.label for member in self._members if member.is_disk_full)
+        quota_steps = {member.id: own_quota_step(member, self._responding) for member in self._responding}
         for member_id, alarm in sorted(self._newest.alarms):
             step = _ALARM_STEPS.get(alarm, "Run `kvorumctl alarm disarm`.")
             if alarm == "NOSPACE" and full_disks:
                 step = f"Free space on the full disk of {full_disks}. Then run `kvorumctl alarm disarm`."
+            elif alarm == "NOSPACE" and (raising := quota_steps.get(member_id)):
+                step = f"{raising} Or delete keys and compact. Then run `kvorumctl alarm disarm`."
             subject = "the cluster" if member_id == "0" else names.get(member_id, member_id)
             yield Problem("alarm", f"{subject} has a {alarm} alarm", step, member_id, alarm)
 

@@ -35,19 +35,33 @@ export const logsInToKeyspace = () => !!keyspacePrefix;
 const tokenKey = () => OPERATOR_TOKEN + keyspacePrefix;
 const userKey = () => `kvorum-user${keyspacePrefix}`;
 
-/** Set if `kvorumctl console` serves the pages, which then have no login: {user, keyspace, notice}. */
+/** Set if `kvorumctl console` serves the pages, which then have no login: {user, keyspace, notice, scope}. */
 export const local = document.documentElement.dataset.served === "kvorumctl" ? {} : null;
 
 export const user = () => (local ? local.user : sessionStorage.getItem(userKey()));
 
-/** Moves a secret from the URL to the tab's storage. A cookie would also be sent to this host's other ports. */
+/** The cluster and keyspace that calls reach. Each run of `kvorumctl console` may serve others at the same address. */
+export const target = () => [local?.scope, keyspace, keyspacePrefix.split(".")[0]];
+
+/** The secret of the run for which this document has drawn its view. */
+let secret = null;
+
+/**
+ * Moves a secret from the URL to the tab's storage. A cookie would also be sent to this host's other ports. Returns
+ * whether the run has changed, which it may also have while this document was in the back/forward cache.
+ */
 export function takeSecret() {
-  const secret = local && /^#secret=([\w-]+)/.exec(location.hash)?.[1];
-  if (!secret) return false;
-  sessionStorage.clear();
+  if (!local) return false;
+  const pasted = /^#secret=([\w-]+)/.exec(location.hash)?.[1];
+  if (pasted) {
+    sessionStorage.clear();
+    sessionStorage.setItem(SECRET, pasted);
+    history.replaceState(null, "", location.pathname + location.search);
+  } else if (secret === sessionStorage.getItem(SECRET)) {
+    return false;
+  }
+  secret = sessionStorage.getItem(SECRET);
   keyspacePrefix = "";
-  sessionStorage.setItem(SECRET, secret);
-  history.replaceState(null, "", location.pathname + location.search);
   return true;
 }
 
@@ -133,7 +147,7 @@ async function ask(path, options, isInKeyspace = !!keyspace) {
   const token = sessionStorage.getItem(isInKeyspace ? tokenKey() : OPERATOR_TOKEN);
   const headers = { "Content-Type": "application/json", ...(token && { Authorization: token }) };
   if (local) {
-    headers[SECRET] = sessionStorage.getItem(SECRET) ?? "";
+    headers[SECRET] = secret ?? "";
     if (isInKeyspace) headers["Grpc-Metadata-Keyspace"] = keyspace;
     if (keyspacePrefix) headers["Grpc-Metadata-Kvorum-Keyspace"] = keyspacePrefix;
   } else if (isInKeyspace) {

@@ -43,6 +43,13 @@ async function loadSession(signal) {
   [pages, knowsTenant] = [PAGES[served], served !== "tenants"];
 }
 
+/** Ties the browser's history entry to the cluster and keyspace. Returns false if it belongs to others. */
+function claimUrl() {
+  const { scope = api.local.scope } = history.state ?? {};
+  history.replaceState(scope === api.local.scope ? { scope } : null, "");
+  return scope === api.local.scope;
+}
+
 function showScope() {
   if (api.local?.keyspace) return fill(scope, h("span", {}, "Keyspace ", h("strong", {}, api.local.keyspace)));
   const leave = () => location.assign(api.leaveKeyspace("#/catalog"));
@@ -74,6 +81,7 @@ async function route() {
   if (api.keyspace && CLUSTER_PAGES.includes(name)) return location.replace(api.leaveKeyspace(location.hash));
   try {
     if (!pages) await loadSession(signal);
+    if (api.local && !claimUrl()) return location.replace(location.pathname);
     await api.findKeyspace(signal);
   } catch (error) {
     if (signal.aborted) return;

@@ -4,9 +4,9 @@ import * as api from "/console/api.js";
 
 const drafts = new Map();
 
-/** The current user's draft of this name. */
+/** The current user's draft of this name, in the current cluster and keyspace. */
 export function draftOf(name) {
-  const id = JSON.stringify([api.user(), name]);
+  const id = JSON.stringify([...api.target(), api.user(), name]);
   return { get: () => drafts.get(id), set: (draft) => drafts.set(id, draft), discard: () => drafts.delete(id) };
 }
 

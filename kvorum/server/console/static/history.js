@@ -3,42 +3,70 @@
 import * as api from "/console/api.js";
 import { decode, size } from "/console/bytes.js";
 import { differences } from "/console/diff.js";
-import { button, fill, h } from "/console/dom.js";
+import { button, doing, fill, h } from "/console/dom.js";
 import { hex } from "/console/values.js";
 
 const PAGE = 20;
 const SILENCE_MS = 1500;
+const LAST_SILENCE_MS = 60_000;
 
 /** `newest` is the current version, or null if the key does not exist. */
 export async function showHistory(place, key, newest, signal) {
+  const [progress, found] = [h("p", { role: "status" }), h("div", {})];
+  fill(place, h("h3", {}, "History"), !newest && progress, found);
+  if (newest) return timelineIn(found, key, signal).showVersions(newest);
+  doing(() => showLastDeletion(progress, found, key, signal))(); // It may last a minute, for which no button should wait.
+}
+
+const extent = (compacted) => (compacted ? `since revision ${compacted}; older changes were compacted` : "in the whole history");
+
+/** Shows each deletion as the newest so far, and says how far the search has got. */
+async function showLastDeletion(progress, found, key, signal) {
+  const { revision } = await api.range(key, "", { count_only: true }, signal);
+  fill(progress, "Searching the history…");
+  let state = "";
+  for await (const { deleted, compacted, reached } of searchDeletions(key, Infinity, signal)) {
+    if (!found.isConnected) return;
+    state = reached ? `The search has reached revision ${reached} of ${Math.max(reached, revision)}.` : `So far, the server has reported no deletion ${extent(compacted)}.`;
+    fill(progress, reached < revision && `${state} A later deletion will appear here if the server finds one.`);
+    // Each result gets elements of its own, so that a search for an earlier deletion cannot add to a later result.
+    if (deleted) await timelineIn(found, key, signal).showDeletion(deleted);
+    else fill(found);
+    if (deleted >= revision) return;
+  }
+  fill(progress, `${state} The server has reported nothing more for ${LAST_SILENCE_MS / 1000} s. `, button("Look again", () => showLastDeletion(progress, found, key, signal)));
+}
+
+/** Replaces the content of `place` with an empty list of versions. Returns the functions that extend it. */
+function timelineIn(place, key, signal) {
   const list = h("ol", { className: "versions" });
   const foot = h("p", {});
-  fill(place, h("h3", {}, "History"), list, foot);
+  fill(place, list, foot);
 
   async function showVersions(kv) {
     for (let shown = 0; shown < PAGE; shown++) {
       const before = kv.version === 1 ? null : await versionBefore(key, kv.modified);
       list.append(version(kv, before));
-      if (kv.version === 1) return fill(foot, "The key was created here. ", button("Look for an earlier deletion", () => showDeletion(kv.modified)));
+      if (kv.version === 1) return fill(foot, "The key was created here. ", button("Look for an earlier deletion", () => showEarlierDeletion(kv.modified)));
       if (!before) return fill(foot, "The history ends here: older versions were compacted.");
       kv = before;
       fill(foot, button("Older", () => showVersions(before)));
     }
   }
 
-  async function showDeletion(below) {
-    const { deleted, compacted } = await lastDeletion(key, below, signal);
-    if (!deleted) {
-      const extent = compacted ? `since revision ${compacted}; older changes were compacted` : "in the whole history";
-      if (below === Infinity) return fill(foot, `The server has reported no deletion ${extent}. A busy one may need longer. `, button("Look again", () => showDeletion(below)));
-      return fill(foot, `The history ends here: there is no earlier deletion ${extent}.`);
-    }
+  async function showDeletion(deleted) {
     list.append(h("li", {}, h("p", {}, h("strong", {}, `Revision ${deleted}`), " deleted")));
     const before = await versionBefore(key, deleted);
     return before ? showVersions(before) : fill(foot, "The history ends here: older versions were compacted.");
   }
 
-  await (newest ? showVersions(newest) : showDeletion(Infinity));
+  async function showEarlierDeletion(below) {
+    for await (const { deleted, compacted } of searchDeletions(key, below, signal)) {
+      await (deleted ? showDeletion(deleted) : fill(foot, `The history ends here: there is no earlier deletion ${extent(compacted)}.`));
+    }
+  }
+
+  return { showVersions, showDeletion };
 }
 
 /** Returns null if it was compacted. */
@@ -63,31 +91,39 @@ function version(kv, before) {
 }
 
 /**
- * Watches the retained history for the key's last deletion before it was created at revision `below`. A key that does
- * not exist has no such event to wait for, so silence ends the search. Returns {deleted, compacted}: revisions, or 0.
+ * Watches the retained history of a key up to revision `below`, and yields {deleted, compacted, reached}.
+ * These are revisions, or 0. A key that does not exist has no event at `below` to wait for, and a server does
+ * not say how far it has read. So each silence yields a provisional result, and only a long one ends the search.
  */
-async function lastDeletion(key, below, signal) {
-  const found = { deleted: 0, compacted: 0 };
+async function* searchDeletions(key, below, signal) {
+  let found = { deleted: 0, compacted: 0, reached: 0 };
   const stop = new AbortController();
+  const stopped = AbortSignal.any([signal, stop.signal]);
   try {
     while (found.compacted < below) {
       try {
-        const next = await api.watch(key, "", found.compacted || 1, AbortSignal.any([signal, stop.signal]));
+        const next = await api.watch(key, "", found.compacted || 1, stopped);
         for (;;) {
-          const events = await (below === Infinity ? Promise.race([next(), api.pause(SILENCE_MS)]) : next());
-          if (events === undefined) return found;
+          const reading = next();
+          let events = await (below === Infinity ? Promise.race([reading, api.pause(SILENCE_MS)]) : reading);
+          if (events === undefined) {
+            yield found;
+            events = await Promise.race([reading, api.pause(LAST_SILENCE_MS, stopped)]);
+          }
+          if (events === undefined) return;
           if (events === null) throw new Error("The connection was lost while the history was read.");
           for (const event of events) {
-            if (event.modified >= below) return found;
-            if (event.kind === "delete") found.deleted = event.modified;
+            if (event.modified >= below) return yield found;
+            found = { ...found, reached: event.modified, deleted: event.kind === "delete" ? event.modified : 0 };
           }
         }
       } catch (error) {
+        if (signal.aborted) return;
         if (!(error.compacted > found.compacted)) throw error;
-        Object.assign(found, { deleted: 0, compacted: error.compacted });
+        found = { ...found, deleted: 0, compacted: error.compacted };
       }
     }
-    return found;
+    yield found;
   } finally {
     stop.abort();
   }

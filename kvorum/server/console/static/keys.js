@@ -71,7 +71,7 @@ export async function open(main, signal, parameters) {
     if (event.ctrlKey || event.metaKey || event.shiftKey) return; // another tab or window
     event.preventDefault();
     const line = event.currentTarget;
-    history.pushState(null, "", line.href);
+    history.pushState(history.state, "", line.href);
     chosen = key;
     list.querySelector("[aria-current]")?.removeAttribute("aria-current");
     line.setAttribute("aria-current", "true");

@@ -12,7 +12,7 @@ export function setParameter(name, value) {
   if (value) parameters.set(name, value);
   else parameters.delete(name);
   const text = parameters.toString();
-  history.replaceState(null, "", `${page || "#/"}${text && "?"}${text}`);
+  history.replaceState(history.state, "", `${page || "#/"}${text && "?"}${text}`);
 }
 
 /** Gives a field or a select its value from the URL, and saves its changes there. Returns it. */

@@ -51,7 +51,7 @@ export async function open(main) {
     if (!users.some((one) => one.name === ROOT && one.roles.includes(ROOT))) {
       throw new Error("First add the user “root” and grant it the role “root”: authentication requires an administrator.");
     }
-    const sure = await ask("Enable authentication?", { text: `Clients without credentials will be rejected. ${api.local ? "That includes kvorumctl console." : "You will also have to log in."}`, yes: "Enable" });
+    const sure = await ask("Enable authentication?", { text: `Clients without credentials will be rejected. The v2 API has its own authentication: without that, it stays open if it has keys, and is denied otherwise. ${api.local ? "That includes kvorumctl console." : "You will also have to log in."}`, yes: "Enable" });
     if (!sure) return;
     await api.call("auth/enable");
     api.on.login();
@@ -99,7 +99,7 @@ export async function open(main) {
               });
             }),
             change("Change password", () => asked(`New password for ${name}`, [{ name: "password", label: "Password", type: "password", required: true, autocomplete: "new-password" }], "Change", ({ password }) => changePassword(name, password))),
-            change("Delete", () => sure(`Delete user ${name}?`, () => api.call("auth/user/delete", { name })), { className: "danger" }),
+            change("Delete", () => deleteUser(name), { className: "danger" }),
           ),
         ),
       ),
@@ -139,6 +139,47 @@ export async function open(main) {
   }
 
   await draw();
+}
+
+const REVOKE = "Revoke the name, and delete the user";
+const KEEP = "Keep it, and revoke its roles";
+const ALLOW = "Delete it, and let the pattern apply";
+
+async function deleteUser(name) {
+  const remove = () => api.call("auth/user/delete", { name });
+  const user = await api.call("kvorum/user/get", { name });
+  const gain = await gainOf(name, user);
+  if (!gain) return sure(`Delete user ${name}?`, remove);
+  // Only the operator's API revokes names. A page reaches it at a member, for the default keyspace.
+  const keyspace = api.keyspace || api.local?.keyspace;
+  const canRevoke = !user.is_pattern && !keyspace && document.documentElement.dataset.served === "member";
+  const command = `kvorumctl ${keyspace ? `--keyspace=${keyspace} ` : ""}user delete --revoke-name`;
+  const help = !canRevoke && !user.is_pattern && `The operator can also revoke the name: ${command}`;
+  const actions = {
+    [REVOKE]: () => api.call("kvorum/revocations/edit", { revoke_names: [name] }).then(remove),
+    [KEEP]: () => Promise.all((user.roles ?? []).map((role) => api.call("auth/user/revoke", { name, role }))),
+    [ALLOW]: remove,
+  };
+  return ask(`Deleting ${name} gives it more access`, {
+    text: `The pattern ${gain.pattern} then admits its certificates, with these roles: ${gain.roles.join(", ")}.`,
+    fields: [{ name: "choice", label: "Action", options: [canRevoke ? REVOKE : KEEP, ALLOW], help }],
+    yes: "Continue",
+    danger: true,
+    submit: ({ choice }) => actions[choice](),
+  });
+}
+
+/** The longest pattern to which a deleted user or pattern falls back, and the roles that it adds. Null without any. */
+async function gainOf(name, { roles: own = [] }) {
+  if (own.includes(ROOT)) return null;
+  const { users = [] } = await api.call("auth/user/list");
+  const matching = users.filter((other) => other !== name && other.endsWith("*") && name.startsWith(other.slice(0, -1)));
+  for (const pattern of matching.sort((first, second) => second.length - first.length)) {
+    const { is_pattern: isPattern, roles = [] } = await api.call("kvorum/user/get", { name: pattern });
+    const added = roles.filter((role) => !own.includes(role));
+    if (isPattern) return added.length ? { pattern, roles: added } : null;
+  }
+  return null;
 }
 
 const RIGHT_FIELDS = [
