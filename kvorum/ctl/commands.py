@@ -45,7 +45,11 @@ GLOBAL_FLAGS: Final = (
     switch("insecure-skip-tls-verify", "Do not verify server certificates. For testing only."),
     text("discovery-srv", "Domain for DNS SRV discovery of the endpoints.", short="d"),
     text("discovery-srv-name", "Suffix of the service name for DNS SRV discovery."),
-    switch("insecure-discovery", "Accept SRV records of endpoints without TLS.", default=True),
+    switch(
+        "insecure-discovery",
+        "Accept any SRV record, also without TLS. With a login or TLS flags, only if this is set explicitly.",
+        default=True,
+    ),
     switch("debug", "Print the effective settings to standard error."),
 )
 """Global flags. Each has environment variables, such as KVORUMCTL_ENDPOINTS and ETCDCTL_ENDPOINTS."""

@@ -167,7 +167,7 @@ class Forwarder:
                 return False
             full_body = await connection.read_all(READ_BYTES) if _should_buffer(request, response) else None
             self._metrics.count_handled(request.method, response.status_code, self._loop.time() - started_s)
-            fields = headers.response_headers(response, allows_origin=bool(request.common_headers))
+            fields = headers.response_headers(response, request.common_headers)
             if full_body is not None:
                 request.exchange.respond(response.status_code, fields, full_body)
             else:

@@ -43,10 +43,16 @@ def upstream_request(
     return h11.Request(method=request.method, target=target.encode("latin-1"), headers=fields)
 
 
-def response_headers(response: h11.Response, *, allows_origin: bool) -> Fields:
-    """A browser gets the member's CORS headers only if the proxy's --cors allows its origin too."""
+def response_headers(response: h11.Response, own: Fields) -> Fields:
+    """A browser gets the member's CORS headers only if the proxy's `own` ones allow its origin too."""
     fields = _strip_headers(response.headers.raw_items(), _DROPPED_RESPONSE_HEADERS)
-    return [field for field in fields if allows_origin or not field[0].lower().startswith(b"access-control-")]
+    if not any(_is_cors(name) for name, _ in own):
+        fields = [(name, value) for name, value in fields if not _is_cors(name)]
+    return [*fields, *(field for field in own if not _is_cors(field[0]) and field not in fields)]
+
+
+def _is_cors(name: bytes) -> bool:
+    return name.lower().startswith(b"access-control-")
 
 
 def is_looped(request: Request, via: bytes) -> bool:

@@ -173,5 +173,5 @@ def test_clients_of_v2_proxy_are_guests_and_claiming_to_be_one_gains_nothing(tmp
         assert call(member, "PUT", "keys/public/k", client, headers={V2_PROXY_HEADER: "true"}).status == 401
         for server, status in ((member, 200), (proxy, 403)):
             with contextlib.closing(HTTPSConnection(server.address, context=root)) as connection:
-                connection.request("GET", "/debug/pprof/cmdline")
+                connection.request("GET", "/debug/pprof/profile?seconds=1")
                 assert connection.getresponse().status == status

@@ -6,8 +6,8 @@ import pytest
 
 from kvorum.ctl.declarative.model import InvalidFile, OnGain, RevokedNames, RevokeNames, Scope, User
 from kvorum.ctl.declarative.writer import export
+from tests.kvorum.ctl.declarative.plans import plan, steps_of
 from tests.kvorum.ctl.declarative.states import EMPTY, execute
-from tests.kvorum.ctl.declarative.test_planner import plan, steps_of
 from tests.seeds import rounds, seed
 
 ROLES = {

@@ -8,8 +8,8 @@ from kvorum.base.protocol.limits import MAX_KEYSPACES, MAX_NAME_BYTES
 from kvorum.ctl.declarative import limits
 from kvorum.ctl.declarative.model import InvalidFile
 from kvorum.node.apply.machine import named
+from tests.kvorum.ctl.declarative.plans import keyspace, plan
 from tests.kvorum.ctl.declarative.states import EMPTY
-from tests.kvorum.ctl.declarative.test_planner import keyspace, plan
 from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start_in_process
 

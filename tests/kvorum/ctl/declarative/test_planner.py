@@ -7,37 +7,21 @@ import pytest
 
 from kvorum import Keyspace, KeyspaceSettings
 from kvorum.ctl.declarative import report
-from kvorum.ctl.declarative.model import SEQUENTIAL_STAGES, InvalidFile, Scope, Server, Stage, User
+from kvorum.ctl.declarative.model import InvalidFile, Scope, Server, Stage, User
 from kvorum.ctl.declarative.planner import Options, plan_apply
 from kvorum.ctl.declarative.reader import read_declaration
 from kvorum.ctl.declarative.writer import export
-from tests.kvorum.ctl.declarative.states import DEFAULTS, EMPTY, execute, granted, random_state, with_keyspaces_of
+from tests.kvorum.ctl.declarative.plans import keyspace, plan, steps_of
+from tests.kvorum.ctl.declarative.states import EMPTY, execute, granted, random_state, with_keyspaces_of
 from tests.seeds import rounds, seed
 
 PRUNE = Options(prune=True)
-
-
-def plan(text, state=EMPTY, **options):
-    return plan_apply(read_declaration(text.encode()), state, Options(**options))
-
-
-def steps_of(planned, rng=None):
-    """The steps of a stage run concurrently, so any order of them must work."""
-    return [
-        step
-        for stage, steps in planned.steps.items()
-        for step in (rng.sample(steps, len(steps)) if rng and stage not in SEQUENTIAL_STAGES else steps)
-    ]
 
 
 def run(planned, state, rng=None):
     for step in steps_of(planned, rng):
         state = execute(state, step)
     return state
-
-
-def keyspace(name, state="active", used_bytes=0, **settings):
-    return Keyspace(name, state, 0, used_bytes, DEFAULTS._replace(**settings))
 
 
 @pytest.mark.rounds
