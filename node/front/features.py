@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvorum.base.protocol.methods import CLIENTS_LIST, CLIENTS_REPORT, WATCH
+from kvorum.base.protocol.methods import CLIENTS_LIST, CLIENTS_REPORT, HEALTH_CHECK, WATCH
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES
 from kvorum.node.config import MetricsDetail
@@ -19,6 +19,7 @@ from kvorum.node.front.console.keyspace_api import KeyspaceApi
 from kvorum.node.front.console.routes import Console
 from kvorum.node.front.console.service import ConsoleService
 from kvorum.node.front.core import Front
+from kvorum.node.front.epoch import with_epoch
 from kvorum.node.front.grpc_latency import GrpcLatency
 from kvorum.node.front.handlers import ByPath, Handlers
 from kvorum.node.front.http.health_checks import HealthChecks
@@ -76,6 +77,8 @@ class Features:
         is_operator = partial(may_list_keyspaces, self._front.member)
         routes = HttpRoutes(self.view, checks, self._runtime.run_in_thread, is_operator, self.view.tls_files())
         self._front.metric_sources.append(routes.metrics)
+        unary = self._front.handlers.unary
+        unary[HEALTH_CHECK] = with_epoch(self._front.member, unary[HEALTH_CHECK])
         return routes
 
     def _add_client_list(self) -> ClientsService:

@@ -180,7 +180,7 @@ def test_common_name_that_stays_in_another_keyspace_is_released_first_and_withou
     state = EMPTY._replace(keyspaces=[keyspace("a", common_names=("kept", "lost")), keyspace("b")])
     planned = plan("keyspaces: {b: {common-name: kept}, a: {common-name: []}}", state, prune=True)
     assert [step.settings.common_names for step in planned.steps[Stage.RELEASE_IDENTITIES]] == [["lost"]]
-    assert ["revoke --name=lost" in note.text for note in planned.warnings] == [True]
+    assert ['"lost" will be released' in note.text for note in planned.warnings] == [True]
 
 
 def test_new_user_that_replaces_a_pattern_causes_a_warning():
