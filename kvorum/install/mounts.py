@@ -16,13 +16,14 @@ from kvorum.install.layout import Role
 _SYSTEM_MOUNTS: Final = ("/", "/var", "/var/lib", "/var/log")
 """systemd mounts these before it starts any unit."""
 
-# `+` runs it outside the sandbox, which cannot be set up without the directory. It gives up after a minute, and the
-# unit restarts, because a pending start would hold up the rest of the boot. `test` triggers an automounter.
+# It reads systemd's own mount table, because in the unit's every writable directory is a mount point. It gives up after
+# a minute, and the unit restarts, because a pending start would hold up the boot. `test` triggers an automounter.
 _WAIT: Final = (
     "ExecStartPre=+/bin/sh -c '"
     'text="waiting: $$0 is not mounted, and the unit writes to $$1"; '
     "for second in $$(seq 60); do "
-    'if test -d "$$0/." && mountpoint -q "$$0"; then systemd-notify --status=; exit 0; fi; '
+    'if test -d "$$0/." && findmnt --task 1 --mountpoint "$$0" >/dev/null; '
+    "then systemd-notify --status=; exit 0; fi; "
     'test "$$second" -gt 1 || echo "$$text"; systemd-notify "--status=$$text"; sleep 1; '
     "done; exit 75'"
 )

@@ -159,7 +159,10 @@ def write_unit(changes: Changes, role: Role, unit: Unit, outputs: Outputs) -> No
     # A gateway keeps its connections in this store during a restart. systemd sets the variable only since version 254.
     text = "[Service]\nFileDescriptorStoreMax=1\nEnvironment=FDSTORE=1\n" if role == GATEWAY else ""
     if quoted := " ".join(map(quoted_path, outputs.directories)):
-        text += f"[Unit]\nRequiresMountsFor={quoted}\n[Service]\nReadWritePaths={quoted}\n"
+        # With `-`, the wait for a mount can start although the directory on it is missing.
+        writable = [f"-{path}" if path in outputs.mount_points else path for path in outputs.directories]
+        text += f"[Unit]\nRequiresMountsFor={quoted}\n"
+        text += f"[Service]\nReadWritePaths={' '.join(map(quoted_path, writable))}\n"
     text += mounts.drop_in_text(outputs.mount_points)
     if text:
         changes.write(role.drop_in, f"# kvorum overwrites this file. Put your own settings in another one.\n{text}")

@@ -192,6 +192,7 @@ def test_upgrade_adds_the_wait_and_another_directory_ends_it():
     machine.mounted = ["/srv"]
     machine.run(plan.upgrade, NEW)
     assert awaited(machine, BACKUP) == ["/srv /srv/backup"]
+    assert 'ReadWritePaths="-/srv/backup"' in machine.text(BACKUP.drop_in)
     machine.mounted = []
     machine.install(BACKUP, {"to": "/backup"}, NEW)
     assert not awaited(machine, BACKUP)
