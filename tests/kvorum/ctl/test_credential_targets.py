@@ -77,3 +77,9 @@ def test_v2_member_list_does_not_turn_tls_off_for_a_login(monkeypatch, login, ad
     monkeypatch.setattr(v2_session, "list_members", lambda _client: [v2_session.Member("1", "m", [], advertised)])
     call = parse_command_line(v2_commands.ROOT, f"--endpoints={OWN} {login} ls".split())
     assert [endpoint.url for endpoint in v2_session.Session(call).client.endpoints] == expected
+
+
+def test_login_over_https_cannot_be_reused_for_plain_endpoints():
+    call = parse_command_line(ROOT, f"--endpoints={OWN} --user=a:b get k".split())
+    with pytest.raises(ValueError, match="the endpoints are http"):
+        Client(**Session(call, environ={}).client_kwargs | {"endpoints": [PLAIN]})
