@@ -98,6 +98,16 @@ def test_released_name_is_served_by_the_keyspace_that_claims_it(site):
     assert site.ctl("keyspace released list") == f"{NAME}, shop, successor\n"
 
 
+def test_certificate_that_a_deleted_keyspace_had_revoked_is_not_renewed(site):
+    site.issue(NAME)
+    site.ctl(f"certificate revoke --name={NAME} --keyspace=shop")
+    site.ctl("keyspace delete shop --yes")
+    renewal = f"secret renew {site.secret_file} {site.directory / NAME}"
+    assert "has released its name" in site.run(renewal).errors
+    site.ctl(f"keyspace create successor --common-name={NAME}")
+    assert "Renewed 1 of 1" in site.ctl(renewal)
+
+
 def test_names_of_a_cluster_that_a_reload_removes_are_denied(site):
     west, file = site.start_cluster("west"), site.directory / "clusters.yaml"
     site.ctl("keyspace create far --common-name=agent-far", west.members[0])

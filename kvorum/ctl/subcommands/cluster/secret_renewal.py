@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,11 +21,12 @@ from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.base.protocol.identities import BACKDATE_S, CA_FILE, TENANT_CA_FILE, TenantMark, proxy_mark
 from kvorum.base.protocol.rotation import secret_ca_id, version_of
 from kvorum.base.wire.tls.guard import certificate_digest
+from kvorum.client.keyspace import LIST
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster import secret as files
 from kvorum.ctl.subcommands.cluster.certificates import SERVING, catalog_pages
-from kvorum.pb.operator_pb2 import Catalog
+from kvorum.pb.operator_pb2 import Catalog, ListRequest
 
 
 class Issued(NamedTuple):
@@ -49,7 +50,7 @@ class Issued(NamedTuple):
 class Revocations:
     """The revoked certificates and names of a cluster's keyspaces."""
 
-    def __init__(self, pages: Sequence[Catalog]) -> None:
+    def __init__(self, pages: Sequence[Catalog], released: Iterable[str]) -> None:
         identities = pages[0].identities
         entries = [item.entry for page in pages for item in page.keyspaces if item.entry.state in SERVING]
         self._digests = {item.digest for item in identities.revoked_certificates}
@@ -59,6 +60,8 @@ class Revocations:
         self._names = set(identities.revoked_names)
         for entry in entries:
             self._names |= set(entry.settings.revoked_names).intersection(entry.settings.common_names)
+        self.released = set(released).difference(*(entry.settings.common_names for entry in entries))
+        """The common names that no keyspace has any more. The revocations of their keyspace may be gone too."""
 
     def covers(self, issued: Issued) -> bool:
         if certificate_digest(issued.certificate.public_bytes(Encoding.DER)) in self._digests:
@@ -76,7 +79,8 @@ def renew(invocation: Invocation) -> None:
         found = list(_find_issued(directory, set()))
     if not found:
         raise CommandFailed(f"{directory} holds no certificate from `kvorumctl secret issue`", EXIT_BAD_ARGUMENTS)
-    revocations = Revocations(list(catalog_pages(Session(invocation))))
+    session = Session(invocation)
+    revocations = Revocations(list(catalog_pages(session)), _released_names(session))
     renewed = left = 0
     for issued in found:
         label = escape(bytes(issued.path))
@@ -94,6 +98,16 @@ def renew(invocation: Invocation) -> None:
         print("Give each holder its new files. The previous certificates are not revoked; see NAME.pem.SERIAL.")
     if left:
         raise CommandFailed(f"{left} of the certificates were not renewed")
+
+
+def _released_names(session: Session) -> Iterator[str]:
+    request = ListRequest(names=[""], released_after=0)
+    while True:
+        page = session.call(request, method=LIST).released
+        yield from (item.name for item in page.names)
+        if not page.more:
+            return
+        request.released_after = page.names[-1].version
 
 
 def _find_issued(directory: Path, visited: set[Path]) -> Iterator[Issued]:
@@ -138,6 +152,8 @@ def _obstacle(issued: Issued, secret: ClusterSecret, revocations: Revocations, f
         return "its key file does not belong to it. If the certificate is the right one, delete that file"
     if issued.tenant and issued.tenant not in revocations.tenants:
         return f'this cluster does not serve its keyspace "{escape(issued.tenant.keyspace.encode())}"'
+    if not (issued.tenant or issued.proxy) and issued.common_name in revocations.released:
+        return "its keyspace has released its name. If it may use the default keyspace, run `keyspace released lift`"
     if certificate.not_valid_after_utc.timestamp() < time.time() and not flags["expired"]:
         return "it has expired, and the cluster forgets such revocations. If it was never revoked, add --expired"
     return ""
