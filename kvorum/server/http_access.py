@@ -10,10 +10,9 @@ import re
 from collections.abc import Callable, Collection, Iterable
 from typing import Final, NamedTuple
 
+from kvorum.base.net.origins import ANY
 from kvorum.base.net.urls import is_ip
 from kvorum.base.wire.exchange import NO_SNIFF, TEXT, Exchange, Fields, Request, field_value
-
-ANY: Final = "*"
 
 REBINDING_TEXT: Final = """\
 The server does not accept this Host header.
@@ -37,6 +36,8 @@ _ALLOWED: Final = (
 )
 _ALLOW_ORIGIN: Final = b"Access-Control-Allow-Origin"
 ANY_ORIGIN: Final = (*_ALLOWED, (_ALLOW_ORIGIN, ANY.encode()))
+_VARY: Final = ((b"Vary", b"Origin"),)
+"""Without it, a cache could give one origin's permission, or the lack of it, to another."""
 
 _MONITORING_TARGET: Final = re.compile(r"/(version|(proxy/)?(health|metrics)|(livez|readyz)(/\w+)?)(\?.*)?")
 """These reveal no keys and change nothing. Some probes call them with a browser's user agent."""
@@ -62,7 +63,9 @@ class HttpAccess:
         self._hosts = None if tls or not hosts or ANY in hosts else frozenset(hosts)
         self._checks_browser_host = not (tls or hosts)
         self._is_own_host = is_own_host
-        self._default_headers = default_headers
+        self._denied: Fields = _VARY if cors or default_headers else ()
+        """The headers of a response that allows no other origin."""
+        self._default_headers = (*default_headers, *self._denied)
 
     def admit(self, exchange: Exchange) -> Request | None:
         """Returns the request with its CORS response headers, or None if a response was already sent."""
@@ -76,7 +79,7 @@ class HttpAccess:
         request = Request(exchange, cors_headers)
         # Browsers send a text/plain POST and a WebSocket handshake without a preflight, so omitting the CORS headers
         # does not keep them from being executed.
-        if is_from_page and not cors_headers and _may_write(request) and request.is_cross_origin:
+        if is_from_page and cors_headers == self._denied and _may_write(request) and request.is_cross_origin:
             request.text(403, CROSS_ORIGIN_TEXT)
             return None
         return request
@@ -92,7 +95,7 @@ class HttpAccess:
         """The text that rejects the request's Host header, or an empty one."""
         if self._hosts is not None:
             host = host_name(field_value(exchange.headers, b"host") or "")
-            return "" if host in self._hosts else REBINDING_TEXT.format(host=host)
+            return "" if host.lower() in self._hosts else REBINDING_TEXT.format(host=host)
         if not (is_from_page and self._checks_browser_host):
             return ""
         header = field_value(exchange.headers, b"host") or ""
@@ -102,11 +105,13 @@ class HttpAccess:
 
     def _cors_headers(self, exchange: Exchange, is_from_page: bool) -> Fields:
         if not self._origins:
-            return () if is_from_page else self._default_headers
+            return self._denied if is_from_page else self._default_headers
         if ANY in self._origins:
             return ANY_ORIGIN
         origin = field_value(exchange.headers, b"origin")
-        return (*_ALLOWED, (_ALLOW_ORIGIN, origin.encode())) if origin is not None and origin in self._origins else ()
+        if origin is None or origin not in self._origins:
+            return self._denied
+        return (*_ALLOWED, (_ALLOW_ORIGIN, origin.encode()), *_VARY)
 
 
 class RebindingGuard(NamedTuple):

@@ -7,6 +7,7 @@ from tests.http_fake import FakeExchange
 
 METHODS = "POST, GET, OPTIONS, PUT, DELETE"
 HEADERS = "accept, content-type, authorization"
+VARY = {"vary": "Origin"}
 
 
 def cors(origin: str) -> dict[str, str]:
@@ -28,6 +29,7 @@ def test_j28_wildcard_cors_or_a_client_that_is_no_browser_gets_any_origin(origin
     request.not_found()
     assert exchange.reply_headers == {
         **cors("*"),
+        **({} if origins else VARY),
         "content-type": "text/plain; charset=utf-8",
         "x-content-type-options": "nosniff",
     }
@@ -38,7 +40,7 @@ def test_j28_listed_origin_is_echoed_in_cors_header() -> None:
     request = HttpAccess(cors=["http://a.b", "http://c.d"]).admit(exchange)
     assert request is not None
     request.respond(200, (), b"")
-    assert exchange.reply_headers == cors("http://a.b")
+    assert exchange.reply_headers == cors("http://a.b") | VARY
 
 
 @pytest.mark.parametrize("headers", [{}, {"Origin": "http://x.y"}])
@@ -47,14 +49,14 @@ def test_j29_get_from_unlisted_origin_is_served_without_cors_headers(headers: di
     request = HttpAccess(cors=["http://a.b"]).admit(exchange)
     assert request is not None
     request.respond(200, (), b"x")
-    assert (exchange.status, exchange.reply_headers) == (200, {})
+    assert (exchange.status, exchange.reply_headers) == (200, VARY)
 
 
 @pytest.mark.parametrize("path", ["/v3/kv/range", "/nowhere", "*"])
 def test_j28_options_request_on_any_path_returns_empty_200(path: str) -> None:
     exchange = FakeExchange("OPTIONS", path)
     assert HttpAccess().admit(exchange) is None
-    assert (exchange.status, exchange.reply, exchange.reply_headers) == (200, b"", cors("*"))
+    assert (exchange.status, exchange.reply, exchange.reply_headers) == (200, b"", cors("*") | VARY)
 
 
 @pytest.mark.parametrize("host", ["evil.com", "evil.com:2379", "", "localhost.evil.com", "[::2]:2379"])
@@ -152,7 +154,7 @@ def test_j30_browser_must_name_the_server(browser, host, is_admitted) -> None:
     if request is None:
         assert (exchange.status, b"--host-whitelist" in exchange.reply) == (421, True)
     else:
-        assert not request.common_headers
+        assert request.common_headers == ((b"Vary", b"Origin"),)
 
 
 @pytest.mark.parametrize("access", [HttpAccess(tls=True), HttpAccess(hosts=["*"]), HttpAccess(hosts=["evil.com"])])

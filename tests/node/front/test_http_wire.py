@@ -100,6 +100,7 @@ def test_j13_json_put_response_has_exact_headers_and_body() -> None:
             b"content-length: 27",
             b"content-type: application/json",
             b"grpc-metadata-content-type: application/grpc",
+            b"vary: origin",
         ]
         assert client.put.only_request == PutRequest(key=b"foo")
 

@@ -310,7 +310,9 @@ async def test_proxy_enforces_own_cors_and_host_whitelist(rig):
         client, _ = await rig.send("GET /k", f"Origin: http://{origin}")
         _, writer = await next_request(member)
         writer.write(OK.replace(b"OK", b"OK\r\nConnection: close\r\nAccess-Control-Allow-Origin: *"))
-        assert (await head(client)).count("access-control-allow-origin") == (origin == "ours")
+        response = await head(client)
+        assert response.count("access-control-allow-origin") == (origin == "ours")
+        assert response.count("vary: origin") == 1
     await rig.start("--host-whitelist=other")
     assert await status((await rig.send("GET /k"))[0]) == 421
 

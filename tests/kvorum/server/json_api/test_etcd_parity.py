@@ -93,7 +93,9 @@ class KvorumGateway:
         assert request is not None
         self._gateway.handle(request)
         exchange.body(body)
-        return exchange.status, exchange.reply, exchange.reply_headers
+        headers = dict(exchange.reply_headers)
+        assert headers.pop("vary") == "Origin"  # etcd lacks it.
+        return exchange.status, exchange.reply, headers
 
 
 def post_to_etcd(address: str, path: str, body: bytes) -> tuple[int, bytes, dict[str, str]]:

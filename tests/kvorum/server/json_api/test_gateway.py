@@ -24,8 +24,8 @@ from tests.http_fake import FakeExchange, FakeUnary, ManualThread, run_inline
 
 MESSAGE_BYTES = 1000
 HEADER = ResponseHeader(cluster_id=13455796455940752355, member_id=443629905751424238, revision=2, raft_term=2)
-JSON_REPLY = {"content-type": "application/json", "grpc-metadata-content-type": "application/grpc"}
-JSON_ERROR = {"content-type": "application/json"}
+JSON_ERROR = {"content-type": "application/json", "vary": "Origin"}
+JSON_REPLY = JSON_ERROR | {"grpc-metadata-content-type": "application/grpc"}
 
 
 class GatewayHarness:
