@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.live, pytest.mark.full]
 def test_repairs_keep_users_keyspaces_and_v2_keys_beside_a_proxy_and_a_backup(tmp_path):
     audit_log, backup = tmp_path / "audit.log", tmp_path / "backup"
     flags = {"enable-v2": "true", "repair-interval": "0s", "audit-log-path": str(audit_log)}
+    flags["allow-v2-without-auth"] = "true"
     with machines(tmp_path, flags=flags) as cluster:
         cluster.create()
         for line in ("user add root:secret", "auth enable", "keyspace create shop", "--keyspace=shop put cart 2"):
