@@ -107,8 +107,20 @@ class KeyspaceMachine(Account):
 
     @cached_property
     def handlers(self) -> Handlers:
-        """By op. Puts are timed per slice, and all others individually."""
-        return {Op.PUT: self.store.put, **self._context.with_timers(self._untimed_handlers())}
+        """By op. Puts are timed per slice, and all others individually.
+
+        A named keyspace adds each of those at its first use: all of them take 60 KB, and most keyspaces need few.
+        """
+        timed = {} if self.address else self._context.with_timers(self._untimed_handlers())
+        return {Op.PUT: self.store.put, **timed}
+
+    def _add_handler(self, op: int) -> Handler | None:
+        """Returns the new handler, or None if the keyspace has no such operation."""
+        untimed = None if self.is_deleted else self._untimed_handlers().get(op)
+        if untimed is None:
+            return None
+        self.handlers[op] = self._context.timed(op, untimed)
+        return self.handlers[op]
 
     def _untimed_handlers(self) -> Handlers:
         return {
@@ -159,7 +171,7 @@ class KeyspaceMachine(Account):
 
     def execute(self, caller: bytes, op: int, body: bytes) -> Reply:
         """Checks and executes a logged request for `caller` (`pack_user`). Raises ApiError."""
-        handler = self.handlers.get(op)
+        handler = self.handlers.get(op) or self._add_handler(op)
         if handler is None:
             # Named keyspaces lack the cluster's operations. To skip any other would diverge.
             assert self.address and op in _KNOWN_OPS, "this release does not know the operation"

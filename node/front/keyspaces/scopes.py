@@ -25,6 +25,9 @@ from kvorum.node.links.requests import ACCESS, DEFAULT_KEYSPACE_ID, DELETED, LIN
 
 IDLE_TIMEOUT_S: Final = 30.0
 
+OPERATOR_SCOPES_PER_SWEEP: Final = 512
+"""A command that visits every keyspace would otherwise hold a scope for each, and the heap would not shrink again."""
+
 Address = tuple[int, int]
 ScopeCallback = Callable[[Scope | Status], None]
 
@@ -55,11 +58,13 @@ class Scopes:
         self.on_auth_enabled: Callable[[], None] = lambda: None
         """Called when authentication is enabled in the default keyspace."""
         self._by_address: dict[Address, Scope] = {}
+        self._by_keyspace: dict[int, list[Scope]] = {self.default.keyspace_id: [self.default]}
         self._paths: dict[Scope, list[str]] = {}
         self._opening: dict[Address, list[ScopeCallback]] = {}
         self._notices: dict[Address, Access] = {}  # received while opening
         self._sections: list[bytes] = []
         self._last_number = 0
+        self._new_operator_scopes = 0
         self._has_timer = False
         calls.notices.on_access = self._on_access_notice
 
@@ -117,6 +122,8 @@ class Scopes:
             on_done(result)
 
     def _add(self, address: Address, access: Access) -> Scope:
+        if address[1] == ANY_EPOCH:
+            self._count_operator_scope()
         number = self._last_number = self._last_number + 1
         calls = KeyspaceCalls(self._calls, *address)
         member = replace(self.default.member, calls=calls, client_cert_auth=False, streams={}, metadata_cache={})
@@ -125,6 +132,7 @@ class Scopes:
         scope.set_access(access)
         self._calls.windows.has_tenants = True
         self.by_number[number] = self._by_address[address] = scope
+        self._by_keyspace.setdefault(scope.keyspace_id, []).append(scope)
         self._paths[scope] = []
         scope.deliveries.max_retained_bytes = shares.events // len(self._by_address)
         if not self._has_timer:
@@ -137,7 +145,7 @@ class Scopes:
         for address in ((keyspace_id, epoch), (keyspace_id, ANY_EPOCH)):
             if address in self._opening:
                 self._notices[address] = notice
-        for scope in [scope for scope in self.by_number.values() if scope.keyspace_id == keyspace_id]:
+        for scope in list(self._by_keyspace.get(keyspace_id, ())):
             rejection, was_enabled = scope.member.calls.rejection, scope.member.calls.auth_enabled
             scope.set_access(notice)
             if scope is self.default:
@@ -158,16 +166,29 @@ class Scopes:
         self.past_events += scope.deliveries.events
         self._send_to_watch(scope.number, b"", b"")
         del self.by_number[scope.number], self._by_address[scope.keyspace_id, scope.epoch]
+        self._by_keyspace[scope.keyspace_id].remove(scope)
+        if not self._by_keyspace[scope.keyspace_id]:
+            del self._by_keyspace[scope.keyspace_id]
         for path in self._paths.pop(scope):
             del self.handlers[path]
 
+    def _count_operator_scope(self) -> None:
+        self._new_operator_scopes += 1
+        if self._new_operator_scopes >= OPERATOR_SCOPES_PER_SWEEP:
+            self._sweep([scope for scope in self._by_address.values() if scope.is_operator])
+
     def _drop_idle(self) -> None:
-        for scope in list(self._by_address.values()):
+        self._sweep(self.named)
+        self._call_later(IDLE_TIMEOUT_S, self._drop_idle)
+
+    def _sweep(self, scopes: list[Scope]) -> None:
+        """Drops those of the scopes that have had no call or stream since their last sweep."""
+        self._new_operator_scopes = 0
+        for scope in scopes:
             was_used, scope.was_used = scope.was_used, bool(scope.member.streams or scope.deliveries.streams)
             scope.deliveries.max_retained_bytes = shares.events // len(self._by_address)
             if not was_used and not scope.was_used:
                 self._drop(scope, errors.STOPPED)
-        self._call_later(IDLE_TIMEOUT_S, self._drop_idle)
 
     def sync_cluster_state(self) -> None:
         """Call it after a change of the leader or the membership."""

@@ -279,7 +279,7 @@ def apply_raw(member, op, address, request):
 
 
 def test_unknown_operation_in_a_keyspace_stops_the_member(member):
-    batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(63, b"", INTERNAL_USER, member.create("a"))])
+    batch = pack_batch(FRONT, MEMBER, INCARNATION, 1, [pack_record(39, b"", INTERNAL_USER, member.create("a"))])
     member.machine.load_frame(member.shell.entries(normal_entry(batch, term=member.term)).data)
     with pytest.raises(BrokenInvariant, match="does not know the operation"):
         member.machine.step()
@@ -323,3 +323,11 @@ def test_keyspace_replacement_is_atomic_and_requires_complete_import_and_active_
         assert ([kv.key for kv in found.kvs], found.header.revision) == ([b"k"], last + 2)
         assert (member.describe(new).quota_bytes, member.describe(new).entry.lineage) == (10**6, 1)
         member.restart()
+
+
+def test_promoted_keyspace_builds_only_the_handlers_that_it_has_used(member):
+    keyspace = member.create("a")
+    member.change(keyspace, "RETIRE")
+    member.change(keyspace, "FORCE", epoch=2, bump_revision=1)
+    (named,) = member.machine.keyspaces.named.values()
+    assert named.handlers.keys() == {Op.PUT, Op.CATALOG_CHANGE}

@@ -146,6 +146,16 @@ def test_default_keyspace_gets_a_time_share_once_it_has_a_neighbour(h):
     h.transport.share_input.assert_called_once()
 
 
+def test_operator_who_visits_every_keyspace_leaves_few_scopes_and_drops_no_tenants(h, monkeypatch):
+    monkeypatch.setattr(scopes, "OPERATOR_SCOPES_PER_SWEEP", 4)
+    addresses = [(TENANT, 1), *((keyspace_id, keyspaces.ANY_EPOCH) for keyspace_id in range(1, 100))]
+    for address in addresses:
+        h.front.scopes.open(address, lambda _scope: None)
+        (sequence,) = h.front.calls.table
+        h.reply(sequence, 0, ACCESS.pack(False, CatalogEntry.ACTIVE) + b"tenant")
+    assert len(h.front.scopes.named) <= 9 and h.front.scopes.name_of(TENANT, 1) == "tenant"
+
+
 def test_only_named_scopes_are_dropped_when_idle(h):
     h.open(TENANT, methods.WATCH)
     h.front.close_streams()
