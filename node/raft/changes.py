@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum import errors
-from kvorum.errors import Status
+from kvorum.errors import Code, Status
 from kvorum.node.links.requests import BATCH, FORMAT_VERSION, RECORD, REPLY, Op, is_valid_batches, iter_batches
 from kvorum.node.membership import Membership
 from kvorum.node.raft.core.change import ChangeType, ConfChange, decode_change
@@ -23,6 +23,11 @@ from kvorum.pb.rpc_pb2 import Member, MoveLeaderResponse
 HEALTHY_S: Final = 5.0
 """A peer counts as healthy once it has been connected for longer than this."""
 
+FORCED: Final = Status(
+    Code.FAILED_PRECONDITION,
+    "kvorum: this member runs with --force-new-cluster, so its next start would remove the new member; "
+    "restart it without that flag first",
+)
 
 MEMBER_CHANGE_OPS: Final = frozenset({Op.MEMBER_ADD, Op.MEMBER_REMOVE, Op.MEMBER_UPDATE, Op.MEMBER_PROMOTE})
 
@@ -127,6 +132,7 @@ class ClusterView(NamedTuple):
     matches: Mapping[int, int]
     now: float
     strict: bool
+    is_forced: bool = False
 
 
 def check_change(op: int, change: MemberChange, view: ClusterView) -> Status | None:
@@ -137,6 +143,8 @@ def check_change(op: int, change: MemberChange, view: ClusterView) -> Status | N
     match op:
         case Op.MEMBER_PROMOTE:
             return _check_promote(change.ID, view)
+        case Op.MEMBER_ADD if view.is_forced:
+            return FORCED
         case Op.MEMBER_ADD if view.strict:
             return _check_add(change, view)
         case Op.MEMBER_REMOVE if view.strict:

@@ -64,6 +64,7 @@ class Reconfiguration:
     ) -> None:
         self._id = member_id
         self._strict = config.strict_reconfig_check
+        self._is_forced = config.started_with_force
         self._request_timeout_s = config.request_timeout_s
         self._remotes = remotes
         self._transport = transport
@@ -248,6 +249,7 @@ class Reconfiguration:
             matches={member: progress.match for member, progress in node.progress.items()} if node.is_leader else {},
             now=self._now(),
             strict=self._strict,
+            is_forced=self._is_forced,
         )
 
     def _propose(self, node: RawNode, request: ChangeRequest) -> None:
