@@ -59,6 +59,7 @@ ORIGIN: Final = _capability("origin")
 IDENTITIES: Final = _capability("identities", HAS_FORWARDED_USER, store_format=8)
 REVOKED_NAMES: Final = _capability("revoked-names", store_format=9)
 REVISION_BUMP: Final = _capability("revision-bump")
+REVISION_RAISE: Final = _capability("revision-raise")
 CLUSTER_SETTINGS: Final = _capability("cluster-settings", store_format=10)
 
 BACKUP_EXPECTATION: Final = _capability("backup-expectation")
@@ -73,7 +74,7 @@ BASELINE: Final = (
 )
 """The capabilities of release 0.31.0, the oldest that may run beside this one."""
 
-CAPABILITIES: Final = (*BASELINE, REVISION_BUMP, CLUSTER_SETTINGS, BACKUP_EXPECTATION, RELEASED_NAMES)
+CAPABILITIES: Final = (*BASELINE, REVISION_BUMP, CLUSTER_SETTINGS, BACKUP_EXPECTATION, RELEASED_NAMES, REVISION_RAISE)
 
 
 class Release(NamedTuple):

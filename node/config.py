@@ -8,7 +8,6 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from kvorum.base.net.urls import Url
-from kvorum.base.protocol.bumps import DEFAULT_BUMP
 from kvorum.base.runtime.memory import MemoryPlan, member_plan
 from kvorum.base.telemetry.log import LogSettings
 from kvorum.server.audit.settings import AuditSettings
@@ -293,8 +292,8 @@ class Config:
     """A start with etcd's URL flags may have a JSON reader behind its terminal, as under `docker run -t`."""
     started_with_force: bool = False
     """Whether --force-new-cluster is set. The supervisor clears `force_new_cluster` once that is done."""
-    forced_revision_bump: int = DEFAULT_BUMP
-    """What --force-new-cluster adds to the revision if it removes other voters."""
+    forced_revision_bump: int | None = None
+    """What --force-new-cluster adds to the revision if it removes other voters; None raises it to the clock's value."""
 
     @property
     def own_hosts(self) -> list[str]:

@@ -5,7 +5,7 @@ from typing import Final
 from kvorum.base.cli.commands import Command
 from kvorum.base.cli.flags import duration, switch, text
 from kvorum.ctl.backup_commands import KEY_FILE, TO_REVISION, TO_TIME
-from kvorum.ctl.keyspace_commands import SETTINGS, YES
+from kvorum.ctl.keyspace_commands import DISABLE_AUTH, SETTINGS, YES
 
 RESTORE_FLAGS: Final = (
     TO_TIME,
@@ -15,6 +15,8 @@ RESTORE_FLAGS: Final = (
     switch("keep-revision", "Keep the revision and history; safe only if nothing was written after the source."),
     switch("activate", "Activate the restored keyspaces; otherwise they stay retired.", True),
     switch("keep-leases", "Keep the leases of the activated keyspaces, at the risk that two clients hold one lock."),
+    switch("allow-incomplete", "Accept a backup that lacks a keyspace or its newest writes, without a prompt."),
+    DISABLE_AUTH,
     switch("skip-hash-check", "Accept a snapshot without a checksum, such as a copy from etcd's data directory."),
 )
 

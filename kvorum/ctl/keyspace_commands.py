@@ -56,6 +56,7 @@ SEED: Final = (
 )
 FREEZE_TIMEOUT: Final = duration("freeze-timeout", "Abort if the final copy from a kvorum source takes longer.", 2)
 YES: Final = switch("yes", "Do not ask for confirmation.")
+DISABLE_AUTH: Final = switch("disable-auth", "Allow a restore to a time before authentication was enabled.")
 _SNAPSHOT_FILE_FLAGS: Final = (
     text("from-keyspace", 'Named keyspace to take from a cluster snapshot; "-" is its default keyspace.'),
     IMPORT_RATE,
@@ -139,6 +140,7 @@ KEYSPACE: Final = Command(
             "Replace a keyspace's keys, leases and users with those of a snapshot file, in one step.",
             "NAME FILE",
             *_SNAPSHOT_FILE_FLAGS,
+            DISABLE_AUTH,
             YES,
         ),
         _keyspace(

@@ -3,8 +3,7 @@
 from typing import Final
 
 from kvorum.base.cli.commands import Command
-from kvorum.base.cli.flags import REPEATED, Flag, number, switch, text
-from kvorum.base.protocol.bumps import DEFAULT_BUMP
+from kvorum.base.cli.flags import INT, REPEATED, Flag, switch, text
 from kvorum.ctl.keyspace_commands import FREEZE_TIMEOUT, KEYSPACE, SEED, SETTINGS, TARGET_FLAGS, YES, cluster_flags
 
 __all__ = ["KEYSPACE", "MIGRATE", "OTHER_CLUSTER", "REPLICA", "SEED", "SETTINGS", "SOURCE"]
@@ -69,7 +68,7 @@ REPLICA: Final = Command(
             ),
             switch("dry-run", "With --restored, only list those keyspaces."),
             switch("force", "Accept the loss of unreplicated writes (required)."),
-            number("bump-revision", "Amount added to the revision; it must exceed the lost revisions.", DEFAULT_BUMP),
+            Flag("bump-revision", INT, "", "Add this amount to the revision, instead of deriving it from the clock."),
             switch("keep-leases", "Keep the leases of a retired cluster, although a lock could be held twice."),
             YES,
             json=True,

@@ -468,18 +468,38 @@ class Description(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ..., busy_seconds: _Optional[float] = ..., parked_requests: _Optional[int] = ..., queued_writes: _Optional[int] = ..., origin: _Optional[_Union[Origin, _Mapping[str, object]]] = ..., cluster_settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., released_version: _Optional[int] = ..., members_enabling_auth: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Origin(_message.Message):
-    __slots__ = ("id", "ancestors", "began_empty", "bumps", "restore")
+    __slots__ = ("id", "ancestors", "began_empty", "bumps", "restore", "due_raise")
     ID_FIELD_NUMBER: _ClassVar[int]
     ANCESTORS_FIELD_NUMBER: _ClassVar[int]
     BEGAN_EMPTY_FIELD_NUMBER: _ClassVar[int]
     BUMPS_FIELD_NUMBER: _ClassVar[int]
     RESTORE_FIELD_NUMBER: _ClassVar[int]
+    DUE_RAISE_FIELD_NUMBER: _ClassVar[int]
     id: int
     ancestors: _containers.RepeatedScalarFieldContainer[int]
     began_empty: bool
     bumps: _containers.RepeatedCompositeFieldContainer[RevisionBump]
     restore: RestoreRecord
-    def __init__(self, id: _Optional[int] = ..., ancestors: _Optional[_Iterable[int]] = ..., began_empty: _Optional[bool] = ..., bumps: _Optional[_Iterable[_Union[RevisionBump, _Mapping[str, object]]]] = ..., restore: _Optional[_Union[RestoreRecord, _Mapping[str, object]]] = ...) -> None: ...
+    due_raise: DueRaise
+    def __init__(self, id: _Optional[int] = ..., ancestors: _Optional[_Iterable[int]] = ..., began_empty: _Optional[bool] = ..., bumps: _Optional[_Iterable[_Union[RevisionBump, _Mapping[str, object]]]] = ..., restore: _Optional[_Union[RestoreRecord, _Mapping[str, object]]] = ..., due_raise: _Optional[_Union[DueRaise, _Mapping[str, object]]] = ...) -> None: ...
+
+class DueRaise(_message.Message):
+    __slots__ = ("revision", "source_revision", "source_v2_index")
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_REVISION_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_V2_INDEX_FIELD_NUMBER: _ClassVar[int]
+    revision: int
+    source_revision: int
+    source_v2_index: int
+    def __init__(self, revision: _Optional[int] = ..., source_revision: _Optional[int] = ..., source_v2_index: _Optional[int] = ...) -> None: ...
+
+class RaiseRevisionRequest(_message.Message):
+    __slots__ = ("clock_revision", "due")
+    CLOCK_REVISION_FIELD_NUMBER: _ClassVar[int]
+    DUE_FIELD_NUMBER: _ClassVar[int]
+    clock_revision: int
+    due: DueRaise
+    def __init__(self, clock_revision: _Optional[int] = ..., due: _Optional[_Union[DueRaise, _Mapping[str, object]]] = ...) -> None: ...
 
 class RestoreRecord(_message.Message):
     __slots__ = ("source_id", "unix_ms", "lacked_auth")

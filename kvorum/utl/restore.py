@@ -17,10 +17,10 @@ from kvorum.utl.new_member import NewMember, make_data_dir
 
 
 class RestoreOptions(NamedTuple):
-    """Options of a restore. A non-zero `bump_revision` raises the revision and compacts all earlier ones."""
+    """Options of a restore. `bump_revision` is that of `EtcdImport.run`."""
 
     skip_hash_check: bool = False
-    bump_revision: int = 0
+    bump_revision: int | None = None
     replica: bool = False
 
 

@@ -40,7 +40,7 @@ class Source(NamedTuple):
     timeout_s: float
 
 
-def restore_store(source: Source, member: NewMember, bump_revision: int, resolve: Resolve, log: Logger) -> None:
+def restore_store(source: Source, member: NewMember, bump_revision: int | None, resolve: Resolve, log: Logger) -> None:
     """Creates the data directory, or nothing on failure. Raises StartFailed, DataDirError, CorruptFile and OSError."""
     identity = member.bootstrap_identity(resolve)
     datadir.reject_etcd(str(source.path))

@@ -183,6 +183,7 @@ class ApplyComponents:
             *([OpenV2Warning(machine, logger)] if config.enable_v2 and not config.allow_v2_without_auth else []),
             *([RepairSupport(machine, self.health, leadership, proposals, links, logger)] if config.join else []),
         ]
+        machine.context.warn = logger.warn
         self.audit_log = None
         if config.audit is not None:
             from kvorum.node.apply.maintenance.audit import DeletionAudit

@@ -192,7 +192,7 @@ def build_config(
         initial_cluster_state=ClusterState(values.text("initial-cluster-state")),
         force_new_cluster=values.switch("force-new-cluster"),
         started_with_force=values.switch("force-new-cluster"),
-        forced_revision_bump=values.number("force-new-cluster-bump-revision"),
+        forced_revision_bump=checks.read_revision_bump(values.text("force-new-cluster-bump-revision")),
         strict_reconfig_check=values.switch("strict-reconfig-check"),
         max_learners=min(max(values.number("max-learners"), 0), LEARNERS_MAX),
         heartbeat_interval_s=values.number("heartbeat-interval") / 1000,
@@ -295,7 +295,6 @@ def _check_cluster_flags(values: FlagValues) -> None:
     check_v2(values)
     checks.check_timing(values.number("heartbeat-interval"), values.number("election-timeout"))
     checks.check_advertised(values.explicit)
-    checks.check_revision_bump(values.number("force-new-cluster-bump-revision"))
     mode = values.text("auto-compaction-mode")
     if not mode:
         raise CheckFailed("undefined auto-compaction-mode")

@@ -53,9 +53,13 @@ def check_host_urls(flag: str, urls: Sequence[Url]) -> None:
             _fail(f'--{flag} {text} must be "host:port" (unexpected empty host ({url}))')
 
 
-def check_revision_bump(amount: int) -> None:
-    if amount >= MAX_BUMP:
-        _fail(f"--force-new-cluster-bump-revision must be below {MAX_BUMP}")
+def read_revision_bump(text: str) -> int | None:
+    """Returns the amount of --force-new-cluster-bump-revision, or None for the clock."""
+    if text == "clock":
+        return None
+    if not (text.isascii() and text.isdecimal() and int(text) < MAX_BUMP):
+        _fail(f'--force-new-cluster-bump-revision must be "clock", or a number below {MAX_BUMP}')
+    return int(text)
 
 
 def check_bootstrap(flags: Mapping[str, object]) -> None:

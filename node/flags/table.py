@@ -6,7 +6,6 @@ Names, types and defaults match etcd's. The environment variable and configurati
 from enum import Enum
 from typing import Final, NamedTuple
 
-from kvorum.base.protocol.bumps import DEFAULT_BUMP
 from kvorum.base.runtime.memory import FLAG_HELP
 from kvorum.node.flags.values import ValueKind
 
@@ -430,10 +429,11 @@ UNSAFE: Final = (
     Flag("force-new-cluster", B, "false", "Recover from quorum loss: keep the data, remove all other members."),
     Flag(
         "force-new-cluster-bump-revision",
-        U,
-        str(DEFAULT_BUMP),
-        "Amount that --force-new-cluster adds to the revision if it removes other voters; it also compacts the "
-        "history. 0 keeps both, which is safe only if this member has every write (kvorum only).",
+        S,
+        "clock",
+        "Amount that --force-new-cluster adds to the revision if it removes other voters; clock derives the revision "
+        "from the time. Both compact the history. 0 keeps it and the revision, which is safe only if this member has "
+        "every write (kvorum only).",
     ),
 )
 

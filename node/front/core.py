@@ -15,7 +15,7 @@ from kvorum.base.protocol import methods
 from kvorum.base.telemetry.series import MetricValues, add_metric_values
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.wire.admission.pool import MemoryPool
-from kvorum.node.capabilities import ENABLES_AUTH, THIS_RELEASE
+from kvorum.node.capabilities import ENABLES_AUTH, REVISION_RAISE, THIS_RELEASE
 from kvorum.node.flags.gates import PRIORITY_REQUEST
 from kvorum.node.front.auth.enabler import AuthEnabler
 from kvorum.node.front.auth.passwords import PasswordQueue
@@ -37,6 +37,7 @@ from kvorum.node.front.leader_history import LeaderHistory
 from kvorum.node.front.member import Limits, Member
 from kvorum.node.front.outages import Outages
 from kvorum.node.front.publish import Publisher
+from kvorum.node.front.revision_raise import RevisionRaise
 from kvorum.node.front.runtime import FrontRuntime, Transport
 from kvorum.node.front.services import cluster, health, lease, table
 from kvorum.node.front.services.locks import RECIPES, ObserveStream
@@ -53,6 +54,7 @@ from kvorum.node.links.frames import (
 )
 from kvorum.node.links.link import Streams
 from kvorum.node.links.state import StateQueries, States, state_response
+from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.slow_log import SlowLog
 from kvorum.pb.internal_pb2 import MembershipState, Publish
@@ -91,7 +93,8 @@ class Front:
         self._outages = Outages(runtime.now)
         self._health = health.Health()
         self._is_defragmenting = False
-        self._start_step: InitialRetention | AuthEnabler | None = None
+        self._members = MembershipState()
+        self._start_step: RevisionRaise | InitialRetention | AuthEnabler | None = None
         self.pool = MemoryPool(runtime.call_later, runtime.now)
         self.calls = self._new_calls()
         self.member = self._new_member()
@@ -271,6 +274,16 @@ class Front:
         if self.child.index == 0:  # Start scripts written for etcd 3.4 and earlier wait for this line.
             version = self.member.cluster_version.rpartition(".")[0]
             self.runtime.logger.info("enabled capabilities for version", cluster_version=version)
+        runtime = self.runtime
+        self._start_step = RevisionRaise(
+            self.member.calls, runtime.unix_ns, self._lacks_revision_raise, runtime.logger, self._store_retention
+        )
+        self._start_step.advance()
+
+    def _lacks_revision_raise(self) -> bool:
+        return bool(Membership.restore(self._members).lacking(REVISION_RAISE))
+
+    def _store_retention(self) -> None:
         retention_s = self.child.config.initial_retention_s
         if retention_s and self.child.bootstrap_entry:
             self._start_step = InitialRetention(self.member.calls, retention_s, self.runtime.logger, self._open)
@@ -287,6 +300,7 @@ class Front:
             self._transport.start_serving()
 
     def _on_members(self, state: MembershipState) -> None:
+        self._members = state
         self._publisher.on_members(state)
         self._leader_history.voters = self.member.voters
         self.scopes.sync_cluster_state()

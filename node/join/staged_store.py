@@ -10,7 +10,6 @@ from typing import BinaryIO, Final
 
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
-from kvorum.base.protocol.bumps import DEFAULT_BUMP
 from kvorum.node import datadir
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.snapshots.etcd_import import EtcdImport
@@ -49,7 +48,7 @@ def build_store(directory: Path, plan: RestorePlan, bootstrap_entry: bytes) -> N
                 db_import.run(0, (), Cursor(tail.applied_index), plan.record)
                 _replay(database, tail, members)
             else:
-                db_import.run(DEFAULT_BUMP if plan.min_revision else 0, members, _CURSOR, plan.record)
+                db_import.run(None if plan.min_revision else 0, members, _CURSOR, plan.record)
         term = first_term(max(term_of(BackupDatabase(file.fileno())), plan.etcd.last_term))
     sync_directory_tree(db_path)
     datadir.write_durably(directory / datadir.STAGED_READY, b"%d" % term)

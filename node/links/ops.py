@@ -163,6 +163,8 @@ class Op(IntEnum):
     USER_ADD_WITH_ROLES = _identity_change(
         61, methods.USER_ADD_WITH_ROLES, GROWS_USERS, holds=ACCOUNT, needs="cluster-settings"
     )
+    # Like BUMP_REVISION, but to the clock's value, and also logged at a restored cluster's first start.
+    RAISE_REVISION = OpSpec(63, ANY_STATE | SHARED, capability="revision-raise", waits_for=EVERY_QUEUE)
 
     # served by apply, never logged
     RANGE = OpSpec(64, NO_TIMEOUT, methods.RANGE, "Range")

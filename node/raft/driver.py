@@ -87,6 +87,7 @@ class Driver:
         self._transport = transport
         self._storage = storage
         self._now = now
+        self._unix_s = runtime.unix_s
         self._random = runtime.random
         self._logger = logger
         self._call_soon = runtime.call_soon
@@ -379,7 +380,8 @@ class Driver:
             return
         start.check_applied(log, config, index, term)
         if config.force_new_cluster:
-            start.force_new_cluster(log, self._id, state, index, config.forced_revision_bump, self._logger)
+            bump = config.forced_revision_bump
+            start.force_new_cluster(log, self._id, state, index, bump, self._unix_s(), self._logger)
         if self._joining is not None and (urls := self._joining.unconfirmed_urls(index, state)):
             self._lifecycle.suspend(urls)
             return

@@ -45,6 +45,7 @@ class HostRuntime(NamedTuple):
     call_soon: CallSoon = lambda callback: callback()
     call_later: CallLater | None = None
     is_cpu_saturated: Callable[[], bool] = lambda: False
+    unix_s: Callable[[], float] = lambda: 0.0
 
 
 class JoinHost(NamedTuple):

@@ -192,7 +192,9 @@ class RaftProcess:
             indexes=child.indexes,
             transport=self._transport,
             storage=HostStorage(log, self._threads, snapshots, watchdog.stall_error),
-            runtime=HostRuntime(time.monotonic, random.Random(), logger, loop.call_soon, loop.call_later, cpu.is_high),
+            runtime=HostRuntime(
+                time.monotonic, random.Random(), logger, loop.call_soon, loop.call_later, cpu.is_high, time.time
+            ),
             lifecycle=Lifecycle(
                 child.lifeline.report_finished,
                 child.lifeline.request_restart,

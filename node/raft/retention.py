@@ -162,7 +162,7 @@ class Retention:
         cache's limit, so that the leader need not read them from the WAL when it returns.
         """
         self._log.evict_through(min([applied_index, *matches]))
-        # Members that join after --force-new-cluster get a snapshot, since release 0.31 cannot apply its revision bump.
+        # Members that join after --force-new-cluster get a snapshot, since earlier releases cannot apply its bump.
         self.storage.compact(self._reconfiguration.membership.bump_index)
         if self._log.lacks_space or not self._log.keeps_spare:
             self._replicated_index = min(

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from kvorum.base.protocol.bumps import DEFAULT_BUMP
+from kvorum.base.protocol.bumps import clock_revision
 from kvorum.base.runtime.lifeline import Lifeline
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.node.capabilities import KEYSPACES, REPLICATION, required_by
@@ -36,6 +36,7 @@ from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog, contains_wal
 from kvorum.node.raft.wal.replay import Replay
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
+from kvorum.pb.operator_pb2 import RaiseRevisionRequest
 
 READ_BYTES: Final = 1 << 20
 
@@ -135,7 +136,13 @@ def latest_membership(log: WriteAheadLog, state: MembershipState, applied: int) 
 
 
 def force_new_cluster(
-    log: WriteAheadLog, member_id: int, state: MembershipState, applied: int, bump: int, logger: Logger
+    log: WriteAheadLog,
+    member_id: int,
+    state: MembershipState,
+    applied: int,
+    bump: int | None,
+    unix_s: float,
+    logger: Logger,
 ) -> None:
     """Removes all other members (--force-new-cluster) by appending changes that count as committed.
 
@@ -143,8 +150,8 @@ def force_new_cluster(
     write with an unknown outcome is safer than losing one. A second call finds no members to remove.
 
     The log may lack a cutover that the other members committed, so keyspaces with a catalog entry are retired. If
-    there were other voters, it may also lack writes, so the revision rises by `bump`. Both precede the removals, which
-    a repetition after a torn write would find complete.
+    there were other voters, it may also lack writes, so the revision rises: by `bump`, or with None to the clock's
+    value. Both precede the removals, which a repetition after a torn write would find complete.
     """
     membership = latest_membership(log, state, applied)
     has_catalog = REPLICATION.name in required_by(state.store_format)
@@ -161,9 +168,9 @@ def force_new_cluster(
     term = max(log.hard_state.term, log.last_term)
     entries: list[Entry] = []
     requests = [pack_record(Op.RETIRE_ALL, b"", INTERNAL_USER)] if has_catalog else []
-    is_bumped = bump and any(member_id != voter.ID for voter in membership.voters())
+    is_bumped = bump != 0 and any(member_id != voter.ID for voter in membership.voters())
     if is_bumped:
-        requests.append(pack_record(Op.BUMP_REVISION, bump.to_bytes(8), INTERNAL_USER))
+        requests.append(_bump_request(bump, unix_s))
     for request in requests:
         batch = pack_batch(Process.RAFT, member_id, NO_INCARNATION, 1 + len(entries), [request])
         entries.append((term, log.last_index + 1 + len(entries), EntryType.NORMAL, batch))
@@ -177,10 +184,15 @@ def force_new_cluster(
     if is_bumped:
         logger.warn(
             "raising the revision of an active default keyspace and compacting its history, so watchers list again",
-            amount=bump,
-            note="once clients have used this cluster, a recovery from the same data again needs more, such as "
-            f"--force-new-cluster-bump-revision={bump + DEFAULT_BUMP}",
+            amount=bump or "from the clock",
         )
+
+
+def _bump_request(bump: int | None, unix_s: float) -> bytes:
+    if bump is not None:
+        return pack_record(Op.BUMP_REVISION, bump.to_bytes(8), INTERNAL_USER)
+    request = RaiseRevisionRequest(clock_revision=clock_revision(int(unix_s * 1000)))
+    return pack_record(Op.RAISE_REVISION, request.SerializeToString(), INTERNAL_USER)
 
 
 def internal_change(member_id: int, sequence: int, op: int, change: MemberChange) -> ConfChange:

@@ -50,14 +50,18 @@ from ops.kubernetes.chart_state import CLUSTER, Record, protect_snapshot_claim, 
 CALL_TIMEOUT_S: Final = 5.0
 SECRET_KEY: Final = "cluster.pem"
 
-Run = Callable[..., None]
-"""Runs kvorumctl or kvorumutl with the arguments that follow. Raises Failed."""
+Run = Callable[..., str]
+"""Runs kvorumctl or kvorumutl with the arguments that follow, and returns its output. Raises Failed."""
 
 
-def run_tool(tool: str, *arguments: str) -> None:
+def run_tool(tool: str, *arguments: str) -> str:
+    """Prints and returns the tool's output. Raises Failed."""
     command = [str(Path(sys.executable).with_name(tool)), *arguments]
-    if code := subprocess.run(command, check=False).returncode:
-        raise Failed(f"`{tool} {' '.join(arguments[:2])}` exited with {code}")
+    result = subprocess.run(command, check=False, stdout=subprocess.PIPE, text=True)
+    print(result.stdout, end="", flush=True)
+    if result.returncode:
+        raise Failed(f"`{tool} {' '.join(arguments[:2])}` exited with {result.returncode}")
+    return result.stdout
 
 
 # certificates
@@ -286,14 +290,16 @@ def restore(release: Release, args: argparse.Namespace, run: Run) -> None:
         source = newest_snapshot(args.snapshot)
     else:
         source = work / "export.db"
-        run("kvorumctl", "backup", "export", *args.export, str(source))
+        export = json.loads(run("kvorumctl", "backup", "export", *args.export, "--write-out=json", str(source)))
+        if export["omissions"] and not args.allow_incomplete:
+            raise Failed(f"{'; '.join(export['omissions'])}. To restore it all the same, set bootstrap.allowIncomplete")
     print(f"restoring {source}")
     pod, url = f"{release.name}-{args.number}", release.url(args.number, 2380)
     run(
         *("kvorumutl", "snapshot", "restore", str(source), f"--data-dir={work / 'data'}", f"--name={pod}"),
         *(f"--initial-cluster={pod}={url}", f"--initial-advertise-peer-urls={url}"),
         f"--initial-cluster-token={secrets.token_hex(16)}",
-        *(f"--bump-revision={args.bump_revision}", "--mark-compacted"),
+        *([f"--bump-revision={args.bump_revision}"] if args.bump_revision else []),
     )
     if (data_dir / "member").exists():
         os.close(datadir.lock(str(data_dir), args.timeout))  # another `kubectl apply` may have started its pod
@@ -326,7 +332,8 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     step["apply"].add_argument("--flag", action="append", required=True, help="for `cluster apply`; repeatable")
     step["restore"].add_argument("--number", required=True, type=int, help="number of the pod whose volume is mounted")
     step["restore"].add_argument("--data-dir", required=True, type=Path)
-    step["restore"].add_argument("--bump-revision", required=True, type=int)
+    step["restore"].add_argument("--bump-revision", type=int, help="otherwise it derives from the clock")
+    step["restore"].add_argument("--allow-incomplete", action="store_true", help="accept an export that lacks data")
     step["restore"].add_argument("--check-empty", action="store_true", help="only check that the volume has no data")
     source = step["restore"].add_mutually_exclusive_group(required=True)
     source.add_argument("--survivor", action="store_true", help="restore the data directory itself")

@@ -279,3 +279,22 @@ def test_common_metadata_cannot_expose_an_object_to_pruning_or_hide_it_from_sele
     claim = new_metadata("data-db-0", {"component": "member"})
     assert claim["labels"] == {"component": "member", "team": "a"}
     assert claim["annotations"] == with_common_metadata({"name": "db-cluster"})["annotations"] == NEVER_PRUNE
+
+
+@pytest.mark.parametrize("flags", [[], ["--allow-incomplete"]])
+def test_restore_of_an_incomplete_backup_needs_a_value_and_sets_no_bump(tmp_path, flags):
+    def run(tool, *words):
+        if tool == "kvorumctl":
+            return '{"omissions": ["keyspace shop is missing"]}'
+        assert not any(word.startswith("--bump-revision") for word in words)
+        make_data(Path(words[3].removeprefix("--data-dir=")), 2)
+        return ""
+
+    step = arguments("restore", "--number=0", f"--data-dir={tmp_path}/data", "--export=--from=s3://b/p", *flags)
+    if not flags:
+        with pytest.raises(Failed, match=r"shop is missing.*bootstrap\.allowIncomplete"):
+            chart_jobs.run_step(step, run)
+        assert not (tmp_path / "data").exists()
+        return
+    chart_jobs.run_step(step, run)
+    assert clusters_in(tmp_path) == {"data": 2}

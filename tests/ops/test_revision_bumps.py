@@ -2,15 +2,18 @@
 
 import json
 import subprocess
+import time
 from contextlib import closing
 from urllib.request import Request, urlopen
 
 import pytest
 
 from kvorum import Compacted
+from kvorum.base.protocol.bumps import clock_revision
+from kvorum.node.flags import parse
 from loadtest.harness.cluster import Cluster, call_json
 from loadtest.harness.launcher import Kind, Server
-from tests.commands import kvorumctl_command, output
+from tests.commands import kvorumctl_command, output, run
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import hash_kv, restore, save, tool
 from tests.quorum_loss import force_new_cluster, lose_two_writes
@@ -35,11 +38,16 @@ def sources(tmp_path_factory):
         yield {"snapshot": file, "data directory": member.data_dir, "store": member.data_dir / "member" / "db"}
 
 
-def check_bumped(db, bump=BUMP):
-    """Without a bump, the watch would skip the first two of these writes."""
+def is_from_clock(revision):
+    now_ms = time.time_ns() // 1_000_000
+    return clock_revision(now_ms - 600_000) < revision <= clock_revision(now_ms)
+
+
+def check_bumped(db, bump=None):
+    """Without a bump, the watch would skip the first two of these writes. None stands for the clock's value."""
     assert db.get("kept").value == b"1"
     revisions = [db.put("new", "1").revision for _ in range(3)]
-    assert revisions[0] == SAVED + bump + 1
+    assert is_from_clock(revisions[0]) if bump is None else revisions[0] == SAVED + bump + 1
     with pytest.raises(Compacted), db.watch("new", after=SEEN) as changes:
         changes.next(DEADLINE_S)
 
@@ -53,11 +61,12 @@ def check_unchanged(db):
 @pytest.mark.parametrize(
     ("source", "flags", "bump"),
     [
-        ("snapshot", [], BUMP),
-        ("data directory", [], BUMP),
-        ("store", [], BUMP),
-        ("snapshot", ["--mark-compacted"], BUMP),
+        ("snapshot", [], None),
+        ("data directory", [], None),
+        ("store", [], None),
+        ("snapshot", ["--mark-compacted"], None),
         ("snapshot", ["--bump-revision=50"], 50),
+        ("snapshot", [f"--bump-revision={BUMP}", "--mark-compacted"], BUMP),
         ("snapshot", ["--bump-revision=0"], 0),
         ("data directory", ["--bump-revision=0", "--mark-compacted=false"], 0),
     ],
@@ -68,10 +77,9 @@ def test_restore_raises_the_revision_and_reports_it(sources, tmp_path, source, f
         assert result.returncode == 0, result.stderr
         member.start()
         with member.client() as db:
-            if bump:
+            if bump != 0:
                 check_bumped(db, bump)
-                assert f"raised the revision by {bump}" in result.stderr
-                assert f"again needs more, such as --bump-revision={bump + BUMP}" in result.stderr
+                assert (f"rises by {bump}" if bump else "derives from the clock") in result.stderr
             else:
                 check_unchanged(db)
                 assert "misses events" in result.stderr
@@ -95,7 +103,7 @@ def test_contradictory_bump_flags_restore_nothing(sources, tmp_path, flags, text
 
 def test_replica_keeps_the_revision(sources, tmp_path):
     with closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as member:
-        assert "revision by" not in restore(Kind.KVORUM, sources["snapshot"], member, "--replica").stderr
+        assert "revision rises" not in restore(Kind.KVORUM, sources["snapshot"], member, "--replica").stderr
         member.start()
         assert hash_kv(member.address)[1:] == (SAVED, -1)
 
@@ -106,11 +114,53 @@ def test_members_restored_from_one_file_have_identical_stores(sources, tmp_path)
             assert restore(Kind.KVORUM, sources["snapshot"], member).returncode == 0
         cluster.start()
         (hashed,) = {hash_kv(member.address) for member in cluster.members}
-        assert hashed[1:] == (SAVED + BUMP, SAVED + BUMP)
+        assert hashed[1] == hashed[2] and is_from_clock(hashed[1])
+
+
+def test_restart_and_late_member_do_not_raise_a_restored_cluster_again(sources, tmp_path):
+    with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
+        for member in cluster.members:
+            assert restore(Kind.KVORUM, sources["snapshot"], member).returncode == 0
+        *early, late = cluster.members
+        for member in early:
+            member.launch()
+        for member in early:
+            member.wait_ready(DEADLINE_S)
+        raised = hash_kv(early[0].address)
+        late.start()
+        assert hash_kv(late.address) == raised
+        cluster.stop()
+        cluster.start()
+        assert {hash_kv(member.address) for member in cluster.members} == {raised}
+
+
+@pytest.mark.parametrize("recovery", ["restore", "force", "import", "promote"])
+def test_data_above_the_clock_gets_the_default_bump_and_a_warning(sources, tmp_path, recovery):
+    ahead = 1 << 50
+    with closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as member:
+        assert restore(Kind.KVORUM, sources["snapshot"], member, f"--bump-revision={ahead}").returncode == 0
+        member.start()
+        file, keyspace, text = save(member.address, tmp_path / "ahead.db"), None, ""
+        if recovery == "import":
+            keyspace, text = "shop", run(kvorumctl_command(member, f"keyspace import shop {file}")).stderr
+        elif recovery == "force":
+            call_json(member.address, "/v3/cluster/member/add", {"peerURLs": ["http://127.0.0.1:1"]})
+            member.kill()
+            force_new_cluster(member)
+        else:
+            member.stop()
+            member.wipe()
+            assert restore(Kind.KVORUM, file, member, *(["--replica"] if recovery == "promote" else [])).returncode == 0
+            member.start()
+        if recovery == "promote":
+            text = run(kvorumctl_command(member, "replica promote --force --yes")).stderr
+        with member.client(keyspace=keyspace) as db:
+            check_bumped(db, ahead + BUMP)
+        assert "check the clock" in text + member.log_path.read_text()
 
 
 @pytest.mark.parametrize("source", ["snapshot", "data directory"])
-def test_larger_restore_bump_also_raises_a_promoted_keyspace(tmp_path, source):
+def test_restore_bump_beyond_the_clock_also_raises_a_promoted_keyspace(tmp_path, source):
     with start_kvorum() as old, closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as member:
         create_keyspace(old, "shop")
         for keyspace in (None, "shop"):
@@ -119,12 +169,12 @@ def test_larger_restore_bump_also_raises_a_promoted_keyspace(tmp_path, source):
         file = save(old.address, tmp_path / "saved.db")
         old.stop()
         path = file if source == "snapshot" else old.data_dir
-        assert restore(Kind.KVORUM, path, member, f"--bump-revision={3 * BUMP}").returncode == 0
+        assert restore(Kind.KVORUM, path, member, f"--bump-revision={1 << 50}").returncode == 0
         member.start()
         output(kvorumctl_command(member, "replica promote --restored --force --yes"))
         for keyspace in (None, "shop"):
             with member.client(keyspace=keyspace) as db:
-                check_bumped(db, 3 * BUMP)
+                check_bumped(db, 1 << 50)
 
 
 def test_imported_keyspace_has_a_raised_revision_unless_the_bump_is_zero(sources):
@@ -133,6 +183,17 @@ def test_imported_keyspace_has_a_raised_revision_unless_the_bump_is_zero(sources
             output(kvorumctl_command(member, f"keyspace import {name} {sources['snapshot']} {flags}"))
             with member.client(keyspace=name) as db:
                 check(db)
+
+
+def test_keyspace_restore_disables_authentication_only_with_a_flag(sources):
+    with start_kvorum() as member:
+        for line in ("keyspace create shop", "--keyspace=shop user add root:secret", "--keyspace=shop auth enable"):
+            output(kvorumctl_command(member, line))
+        line, read = f"keyspace restore shop {sources['snapshot']} --yes", "--keyspace=shop get kept"
+        assert "--disable-auth" in output(kvorumctl_command(member, line), 1)
+        assert "user name is empty" in output(kvorumctl_command(member, read), 1)
+        assert "DISABLED" in run(kvorumctl_command(member, f"{line} --disable-auth")).stderr
+        assert output(kvorumctl_command(member, read)) == "kept\n1\n"
 
 
 def test_mirror_keeps_the_writes_that_its_restored_source_has_lost(sources, tmp_path):
@@ -160,6 +221,8 @@ def test_mirror_keeps_the_writes_that_its_restored_source_has_lost(sources, tmp_
 @pytest.mark.parametrize(
     ("history", "bump", "continues"),
     [
+        ("up to date", None, True),
+        ("has a lost write", None, False),
         ("up to date", BUMP, True),
         ("behind", BUMP, True),
         ("has a lost write", BUMP, False),
@@ -186,7 +249,7 @@ def test_mirror_continues_after_a_forced_recovery_unless_it_may_have_a_lost_writ
         if history == "wrote past its checkpoint":
             copy.put("lost", "1")
         cluster.stop()
-        force_new_cluster(survivor, {"force-new-cluster-bump-revision": str(bump)})
+        force_new_cluster(survivor, bump and {"force-new-cluster-bump-revision": str(bump)})
         survivor.client().put("new", "1")
         assert ("may have lost writes" in make_mirror(survivor, 0 if continues else 1)) != continues
         assert (bool(copy.get("new")), bool(copy.get("lost"))) == (continues, not continues)
@@ -231,6 +294,22 @@ def test_forced_new_cluster_raises_the_revision_once():
             check_bumped(db)
 
 
+def test_forced_new_cluster_keeps_the_revision_with_zero_in_a_configuration_file():
+    parsed = parse(["kvorum", "--config-file=f"], {}, lambda _path: b"force-new-cluster-bump-revision: 0\n")
+    assert parsed.config.forced_revision_bump == 0
+
+
+@pytest.mark.parametrize("flags", ["", "--learner"])
+def test_member_with_force_new_cluster_admits_no_other_until_its_restart(flags):
+    with start_kvorum(flags={"force-new-cluster": "true"}) as member:
+        command = kvorumctl_command(member, f"member add other --peer-urls=http://127.0.0.1:1 {flags}")
+        assert "restart it without that flag" in output(command, 1)
+        member.stop()
+        member.flags = COMMON_FLAGS
+        member.start()
+        assert "to cluster" in output(command)
+
+
 def test_forced_new_cluster_without_other_voters_keeps_the_revision():
     with start_kvorum() as member:
         member.client().put("kept", "1")
@@ -248,7 +327,7 @@ def test_forced_new_cluster_raises_the_v2_index_and_leaves_named_keyspaces_to_th
         before = set_v2_key(first)
         survivor = lose_two_writes(cluster)
         force_new_cluster(survivor)
-        assert set_v2_key(survivor) > before + BUMP
+        assert not is_from_clock(before) and is_from_clock(set_v2_key(survivor))
         output(kvorumctl_command(survivor, "replica promote --restored --force --yes"))
         for keyspace in (None, "shop"):
             with survivor.client(keyspace=keyspace) as db:

@@ -118,7 +118,7 @@ class BackupClient(Client):
     def _compare_v2(self, began_s: float, snapshot: SnapshotContents) -> None:
         """To the checker the restored tree is a listing, and its event window a watch."""
         database = SimulatedDatabase(DatabaseFiles())
-        restore_tree(snapshot.v2_rows, database, 0)
+        restore_tree(snapshot.v2_rows, database, lambda index: index)
         tree = Tree(database)
         listing = Listing(database, b"", Request(Action.GET, flags=RECURSIVE), ROOT, is_sliced=False).step(1 << 20)
         read = v2.Operation(v2.EVERYTHING, began_s, self.scheduler.now_s, tree.state.index, json.loads(listing))

@@ -1,15 +1,19 @@
-"""A quorum is lost during an upgrade, and the survivor already has the new release."""
+"""Recoveries during an upgrade, with members and tools of different releases."""
 
 import shutil
+from contextlib import closing
 
 import pytest
 
-from loadtest.harness.cluster import call_json
-from tests.kvorum.utl.commands import hash_kv
+from loadtest.harness.cluster import Cluster, call_json
+from loadtest.harness.launcher import Kind, Server
+from tests.kvorum.ctl.in_process import ctl
+from tests.kvorum.utl.commands import hash_kv, restore, save
+from tests.ops.test_revision_bumps import BUMP, check_bumped
 from tests.quorum_loss import force_new_cluster, lose_two_writes
-from tests.servers import start_kvorum_cluster
-from tests.upgrade.releases import OLDEST_ROLLING, export_source_tree, use_source_tree
-from tests.waiting import wait_until
+from tests.servers import COMMON_FLAGS, start_in_process, start_kvorum_cluster
+from tests.upgrade.releases import LAST_RELEASE, OLDEST_ROLLING, export_source_tree, use_source_tree
+from tests.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
 
@@ -28,3 +32,37 @@ def test_member_of_the_last_release_joins_after_a_forced_revision_bump(tmp_path)
         with other.client() as db:
             assert db.put("new", "1").revision > 1_000_000_000
         wait_until(lambda: hash_kv(other.address) == hash_kv(survivor.address), "equal stores")
+
+
+@pytest.fixture
+def snapshot(tmp_path):
+    with start_in_process() as source, source.client() as db:
+        db.put("kept", "1")
+        return save(source.address, tmp_path / "saved.db")
+
+
+def test_standby_of_the_oldest_release_is_promoted_to_the_clocks_revision(tmp_path, snapshot):
+    with closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as member:
+        assert restore(Kind.KVORUM, snapshot, member, "--replica").returncode == 0
+        use_source_tree(member, export_source_tree(OLDEST_ROLLING, tmp_path))
+        member.start()
+        assert ctl(member, "replica promote --force --yes").status == 0
+        with member.client() as db:
+            check_bumped(db)
+
+
+def test_restored_cluster_with_a_member_of_the_last_release_serves_with_the_default_bump(tmp_path, snapshot):
+    with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
+        for member in cluster.members:
+            assert restore(Kind.KVORUM, snapshot, member).returncode == 0
+        old, new, late = cluster.members
+        use_source_tree(old, export_source_tree(LAST_RELEASE, tmp_path))
+        for member in (old, new):
+            member.launch()
+        for member in (old, new):
+            member.wait_ready(DEADLINE_S)
+        late.start()
+        with new.client() as db:
+            check_bumped(db, BUMP)
+        assert "runs a release before 0.37.0" in new.log_path.read_text()
+        wait_until(lambda: len({hash_kv(member.address) for member in cluster.members}) == 1, "equal stores")

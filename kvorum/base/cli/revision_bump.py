@@ -1,33 +1,38 @@
-"""The flags with which `kvorumutl snapshot restore` and `kvorumctl keyspace import` raise the revision."""
+"""The flags with which an operator replaces a recovery's revision, which otherwise derives from the clock."""
 
 from typing import Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.flags import UINT, Flag, ParsedFlags, switch
-from kvorum.base.protocol.bumps import DEFAULT_BUMP, MAX_BUMP
+from kvorum.base.protocol.bumps import MAX_BUMP
 
 BUMP_FLAGS: Final = (
     Flag(
         "bump-revision",
         UINT,
-        DEFAULT_BUMP,
-        "Amount to add to the revision, so that none is used twice. 0 keeps the revision and the history, which is "
-        "safe only if nothing was written after the snapshot.",
+        "",
+        "Add this amount to the revision, instead of deriving it from the clock. 0 keeps the revision and the "
+        "history, which is safe only if nothing was written after the snapshot.",
     ),
     switch("mark-compacted", "Compact the history before the new revision, as every revision bump must.", True),
 )
 
 
-def bump_from_flags(flags: ParsedFlags, *, is_replica: bool = False) -> int:
-    """Returns the amount to add to the revision. Raises CommandFailed for flags that contradict each other."""
-    bump: int = flags["bump-revision"]
-    if is_replica and bump and "bump-revision" in flags.changed:
+def explicit_bump(flags: ParsedFlags) -> int | None:
+    """Returns --bump-revision, or None if the revision is to derive from the clock."""
+    return flags["bump-revision"] if "bump-revision" in flags.changed else None
+
+
+def bump_from_flags(flags: ParsedFlags, *, is_replica: bool = False) -> int | None:
+    """Returns the `explicit_bump`, or 0 for a replica. Raises CommandFailed for flags that contradict each other."""
+    bump = explicit_bump(flags)
+    if is_replica and bump:
         raise CommandFailed("--replica keeps the source's revisions: remove --bump-revision", EXIT_BAD_ARGUMENTS)
     if is_replica:
         bump = 0
-    if bump >= MAX_BUMP:
+    if bump is not None and bump >= MAX_BUMP:
         raise CommandFailed(f"--bump-revision must be below {MAX_BUMP}", EXIT_BAD_ARGUMENTS)
-    if "mark-compacted" in flags.changed and flags["mark-compacted"] != (bump > 0):
+    if "mark-compacted" in flags.changed and flags["mark-compacted"] != (bump != 0):
         raise CommandFailed(
             "--mark-compacted and --bump-revision must be set together",
             EXIT_BAD_ARGUMENTS,
@@ -36,14 +41,19 @@ def bump_from_flags(flags: ParsedFlags, *, is_replica: bool = False) -> int:
     return bump
 
 
-def bump_notice(bump: int) -> str:
-    """Tells the operator what became of the revision."""
-    if not bump:
+def describe_rise(bump: int | None) -> str:
+    """Returns the words that follow "The revision rises"."""
+    return "to a number that derives from the clock" if bump is None else f"by {bump}"
+
+
+def bump_notice(bump: int | None) -> str:
+    """Returns the report of a restore's effect on the revision."""
+    if bump == 0:
         return (
             "the revision is that of the snapshot: if a client has seen a later one, it misses events until it is "
             "restarted, and fencing tokens are issued twice"
         )
-    return (
-        f"raised the revision by {bump} and marked the history compacted, so watchers list again; once clients have "
-        f"used this copy, restoring the same data again needs more, such as --bump-revision={bump + DEFAULT_BUMP}"
-    )
+    notice = f"the revision rises {describe_rise(bump)} and the history is compacted, so watchers list again"
+    if bump is None:
+        return notice
+    return f"{notice}; to restore the same data again after clients have used this copy, omit --bump-revision"

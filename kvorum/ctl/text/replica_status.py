@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
+from kvorum.base.cli.revision_bump import describe_rise
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description
 from kvorum.tools.replication.leftovers import format_names, list_names
 from kvorum.tools.replication.standby.results import DEFAULT
@@ -64,7 +65,7 @@ def format_pause(pause_s: float | None) -> str:
     return "" if pause_s is None else f"; writes paused for {pause_s:.3f} s"
 
 
-def cluster_promotion_warning(replicas: Sequence[Description], bump_revision: int) -> str:
+def cluster_promotion_warning(replicas: Sequence[Description], bump_revision: int | None) -> str:
     """The consequences of the forced promotion of all these replicas."""
 
     def names(condition: Callable[[CatalogEntry], object]) -> str:
@@ -87,7 +88,7 @@ def cluster_promotion_warning(replicas: Sequence[Description], bump_revision: in
     points += [
         "The source's v2 keys, and its keyspaces without a replica here, stay at the source.",
         f"All leases are revoked, and their {sum(copy.leased_keys for copy in replicas)} keys are deleted.",
-        f"Revisions rise by {bump_revision} and all history is compacted, so watchers must list again.",
+        f"Revisions rise {describe_rise(bump_revision)} and all history is compacted, so watchers must list again.",
         "Two clusters will accept writes, unless the other one is stopped or cut off from all clients.",
     ]
     return "A forced promotion has these effects:\n" + "\n".join(f"- {point}" for point in points)
@@ -101,7 +102,7 @@ def _auth_points(copies: Sequence[Description]) -> list[str]:
 
 
 def forced_promotion_warning(
-    description: Description, bump_revision: int, keep_leases: bool, named: Sequence[CatalogEntry] = ()
+    description: Description, bump_revision: int | None, keep_leases: bool, named: Sequence[CatalogEntry] = ()
 ) -> str:
     """The consequences of a forced promotion. `named` has the cluster's keyspaces, if the default one is promoted."""
     entry, revision = description.entry, description.header.revision
@@ -134,7 +135,8 @@ def forced_promotion_warning(
         points.append("Leases are kept: a client may renew one and believe that it holds a lock whose key was lost.")
     else:
         points.append(f"All leases are revoked, and their {description.leased_keys} keys are deleted.")
-    points.append(f"The revision rises by {bump_revision} and all history is compacted, so watchers must list again.")
+    rise = describe_rise(bump_revision)
+    points.append(f"The revision rises {rise} and all history is compacted, so watchers must list again.")
     points.append("Two clusters will accept writes, unless the other one is stopped or cut off from all clients.")
     return "A forced promotion has these effects:\n" + "\n".join(f"- {point}" for point in points)
 

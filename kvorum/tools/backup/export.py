@@ -25,12 +25,13 @@ from kvorum.base.etcd_files.layout import CatalogRows, KeyspaceRows, cluster_fil
 from kvorum.base.etcd_files.writer import write_database
 from kvorum.base.protocol.identities import IDENTITIES_KEY
 from kvorum.base.runtime.durable_files import durable_file
+from kvorum.base.times import format_time
 from kvorum.pb.etcd_log_pb2 import StoredLease
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.backup import layout
 from kvorum.tools.backup.interfaces import BackupError, Damage
 from kvorum.tools.backup.moment import Moment, Row
-from kvorum.tools.backup.reader import Backup, Target
+from kvorum.tools.backup.reader import Backup, Omission, Target
 
 LAGGING_MS: Final = 1000
 """A keyspace that is further behind the export's time is reported. The interval of polls alone causes less."""
@@ -82,9 +83,20 @@ async def _replay_completely(
                 raise Damage(f"{error}, like all changes: {hint}") from None
             warnings.clear()
             moments = await stack.enter_async_context(replay(warnings.append))
-        for text in (*backup.warnings(moment_ms(moments, target)), *warnings):
+        is_newest = target == Target()
+        if is_newest:
+            warnings += _outdated(moments)
+        for text in (*backup.warnings(moment_ms(moments, target), is_newest=is_newest), *warnings):
             warn(text)
         yield moments
+
+
+def _outdated(newest: Sequence[Moment]) -> Iterator[Omission]:
+    """Yields a warning for each keyspace that has continued after a gap, but has had no base since."""
+    for timeline in (moment.timeline for moment in newest):
+        if timeline.ended_ms and not timeline.is_removed:
+            label, at = layout.keyspace_label(timeline.name), format_time(timeline.ended_ms)
+            yield Omission(f"{label} lacks its writes since a gap at {at}, since it has no later base")
 
 
 async def _has_any_changes(backup: Backup) -> bool:

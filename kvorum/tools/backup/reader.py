@@ -27,13 +27,19 @@ from kvorum.tools.backup.moment import Moment, ReplayFile
 from kvorum.tools.backup.replay import Replay, Target, download
 from kvorum.tools.backup.stores.objects import Objects
 
-__all__ = ["Backup", "Moment", "NotInBackup", "Target"]
+__all__ = ["Backup", "Moment", "NotInBackup", "Omission", "Target"]
 
 _LISTED_PERIODS = 5
 
 
 class NotInBackup(BackupError):
     """The keyspace, revision or time is outside the backup."""
+
+
+class Omission(str):
+    """A warning that a moment lacks data which the source had then. A restore does not continue without consent."""
+
+    __slots__ = ()
 
 
 def format_times(timeline: Timeline) -> tuple[str, str]:
@@ -95,12 +101,13 @@ class Backup:
         self.defect = defect
         await salvage.trim(self.objects, self.index, self.calendar)
 
-    def warnings(self, at_ms: int = 0) -> list[str]:
+    def warnings(self, at_ms: int = 0, *, is_newest: bool = False) -> list[str]:
         """Returns the warnings to print: an incomplete backup, an unconfirmed source, and periods with a wrong clock.
 
-        With `at_ms`, a wrong clock is reported only if it affects that time.
+        With `at_ms`, a wrong clock is reported only if it affects that time. `is_newest` means that the newest moment
+        was requested, for which each of the first two is an Omission.
         """
-        texts = []
+        texts: list[str] = []
         if self.defect is not None:
             texts.append(
                 f"the backup is incomplete, as a copy of a running one can be: {self.defect}. "
@@ -112,6 +119,8 @@ class Backup:
                 f"before the gap is --to-time={format_time(self.index.doubt.ms)}. If the source is right, restart "
                 f"`backup follow` with --confirm-source={self.index.doubt.token}"
             )
+        if is_newest:
+            texts = [Omission(text) for text in texts]
         corrections = [one for one in self.calendar.corrections if not at_ms or one.first_ms <= at_ms <= one.last_ms]
         for first, last, error_ms in corrections[-_LISTED_PERIODS:]:
             size = format_duration(round(abs(error_ms) / 1000) * 10**9)
@@ -160,7 +169,8 @@ class Backup:
         """
         if 0 < time_ms <= self.index.expired_ms:
             before = format_time(self.index.expired_ms)
-            warn(f"a keyspace that was deleted, moved or restored before {before} has expired, and may be missing")
+            text = f"a keyspace that was deleted, moved or restored before {before} has expired, and may be missing"
+            warn(Omission(text))
         names = []
         for name in sorted(filter(None, self._by_name)):
             started = [one for one in self._by_name[name] if not time_ms or one.started_ms < time_ms]
@@ -171,7 +181,7 @@ class Backup:
                 if last.end_reason == layout.INACTIVE:
                     warn(f"{keyspace_label(name)} is missing, since it was not active: export it with --keyspace")
             elif first is None or (0 < time_ms <= first.first_ms and not first.is_pruned):
-                warn(f"{keyspace_label(name)} is missing, since it had no base yet")
+                warn(Omission(f"{keyspace_label(name)} is missing, since it had no base yet"))
             else:
                 names.append(name)
         return names

@@ -37,6 +37,7 @@ from kvorum.pb.operator_pb2 import (
 from kvorum.tools.replication.claim import TAKEOVER_S, Claim
 from kvorum.tools.replication.cutover import LEASES_PER_WRITE
 from kvorum.tools.replication.ordered_writes import OrderedWrites
+from kvorum.tools.replication.recovery import revision_from_clock
 from kvorum.tools.source.catalog import CREATE, SERVING, CatalogClient, already_exists
 from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError, with_retries
 from kvorum.tools.source.snapshot_file import SnapshotFile
@@ -126,17 +127,17 @@ class Importer(NamedTuple):
         await self.target.delete(entry)
 
     async def load(
-        self, file: SnapshotFile, settings: Settings, lineage: int, *, as_replica: bool, bump_revision: int = 0
+        self, file: SnapshotFile, settings: Settings, lineage: int, *, as_replica: bool, bump_revision: int | None = 0
     ) -> Description:
         """Imports the file, and returns the new active keyspace or replica. After an error it deletes the copy.
 
-        `lineage` is the random number that all copies of one keyspace share. A positive `bump_revision` is added to the
-        revision, and all earlier revisions are compacted.
+        `lineage` is the random number that all copies of one keyspace share. The revision rises by `bump_revision`, or
+        with None to the clock's value, and all earlier revisions are then compacted.
         """
         self._log_omissions(file)
         created = await self.target.create(self.name, settings, lineage, importing=True)
         action = ChangeRequest.FINISH_SEED if as_replica else ChangeRequest.FINISH_IMPORT
-        return await self._fill_or_delete(created, file, action, bump_revision=bump_revision)
+        return await self._fill_or_delete(created, file, action, bump_revision)
 
     async def create_empty_replica(self, settings: Settings, lineage: int) -> CatalogEntry:
         """Creates a replica at revision 1, which can follow a source that still has its whole history."""
@@ -161,12 +162,16 @@ class Importer(NamedTuple):
 
     async def restore(self, file: SnapshotFile, old: CatalogEntry) -> Description:
         """Imports a copy beside the active copy `old`, which serves clients until the new one replaces and deletes
-        it."""
+        it.
+
+        The member continues above the revisions of both. That suffices only if the file is from the history of `old`.
+        Any other has a history of its own, whose later revisions clients may have seen, so the clock decides.
+        """
         await self._check_space_and_clean_up(await self.target.catalog(self.name), file.size_bytes)
         self._log_omissions(file)
-        return await self._fill_or_delete(
-            await self._create_replacement(old), file, ChangeRequest.REPLACE, replaces=old.id
-        )
+        is_same_history = file.original is not None and file.original.lineage == old.lineage
+        created = await self._create_replacement(old)
+        return await self._fill_or_delete(created, file, ChangeRequest.REPLACE, 0 if is_same_history else None, old.id)
 
     def _log_omissions(self, file: SnapshotFile) -> None:
         if file.has_named_keyspaces and file.entry is None:
@@ -193,16 +198,21 @@ class Importer(NamedTuple):
         raise ReplicationError(f'the new copy of keyspace "{self.name}" was deleted during the restore')
 
     async def _fill_or_delete(
-        self, created: Description, file: SnapshotFile, action: ChangeRequest.Action, **options: int
+        self,
+        created: Description,
+        file: SnapshotFile,
+        action: ChangeRequest.Action,
+        bump_revision: int | None,
+        replaces: int = 0,
     ) -> Description:
         """Fills a new copy, and deletes it after an error.
 
         The deletion is conditional on the version that the copy had at its creation. So it cannot delete a copy whose
         last step has succeeded, even if that step's response was lost.
         """
-        assert ("replaces" in options) == (action == ChangeRequest.REPLACE), "only a restore deletes an active copy"
+        assert bool(replaces) == (action == ChangeRequest.REPLACE), "only a restore deletes an active copy"
         try:
-            return await self._fill(created.entry, file, action, **options)
+            return await self._fill(created.entry, file, action, bump_revision, replaces)
         except BaseException:
             try:
                 await self.target.delete(created.entry)
@@ -215,17 +225,15 @@ class Importer(NamedTuple):
         entry: CatalogEntry,
         file: SnapshotFile,
         action: ChangeRequest.Action,
-        bump_revision: int = 0,
-        replaces: int = 0,
+        bump_revision: int | None,
+        replaces: int,
     ) -> Description:
         """Writes the file's rows, leases and users to the copy, and finishes the import with `action`."""
         claim = await self._open(entry)
         revision = max(1, file.compact_revision)
         with self.meter("importing", file.size_bytes) as meter:
-            revision = max(
-                revision,
-                await self._write_rows(claim, _with_bump_marker(file.history(meter.advance), revision, bump_revision)),
-            )
+            rows = _with_bump_marker(file.history(meter.advance), revision, bump_revision, self.host)
+            revision = max(revision, await self._write_rows(claim, rows))
         leases = [] if action == ChangeRequest.FINISH_SEED else file.leases
         for start in range(0, len(leases), LEASES_PER_WRITE):
             await claim.send(Changes(leases=leases[start : start + LEASES_PER_WRITE]))
@@ -235,7 +243,7 @@ class Importer(NamedTuple):
             raise ReplicationError(
                 f"the quota of {filled.quota_bytes} bytes is too small for {filled.used_bytes} bytes"
             )
-        compact_revision = revision if bump_revision else file.compact_revision
+        compact_revision = file.compact_revision if bump_revision == 0 else revision
         numbers = {"revision": revision, "compact_revision": compact_revision, "lease_count": len(leases)}
         await claim.change(
             action, lambda current: current.state != CatalogEntry.IMPORTING, replaces=replaces, **numbers
@@ -267,13 +275,16 @@ async def _write_chunk(claim: Claim, data: bytes, last_row: bytes, previous: Awa
             raise
 
 
-def _with_bump_marker(rows: Iterator[tuple[bytes, bytes]], revision: int, bump: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the rows. If `bump` is set, it adds the empty row with which a restore marks its raised revision."""
+def _with_bump_marker(
+    rows: Iterator[tuple[bytes, bytes]], revision: int, bump: int | None, host: Host
+) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the rows. Unless `bump` is 0, it adds the empty row with which a restore marks its raised revision."""
     for row in rows:
         revision = max(revision, int.from_bytes(row[0][:8]))
         yield row
-    if bump:
-        yield min(revision + bump, (1 << 64) - 1).to_bytes(8) + b"_" + bytes(8), b""
+    if bump != 0:
+        raised = revision_from_clock(revision, host) if bump is None else revision + bump
+        yield min(raised, (1 << 64) - 1).to_bytes(8) + b"_" + bytes(8), b""
 
 
 def _chunks(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[Changes]:

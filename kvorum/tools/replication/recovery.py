@@ -14,9 +14,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from kvorum.base.protocol.bumps import WRONG_CLOCK, clock_revision, is_clock_behind, recovery_revision
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, ChangeRequest, Description
 from kvorum.tools.source.etcd import EtcdSource, Source, open_source
-from kvorum.tools.source.interfaces import IN_PROGRESS, Connection, ReplicationError, TransientError
+from kvorum.tools.source.interfaces import IN_PROGRESS, Connection, Host, ReplicationError, TransientError
 from kvorum.tools.source.operator_client import OperatorClient, state_name
 
 
@@ -106,19 +107,31 @@ async def _abort(connection: Connection, target: OperatorClient, entry: CatalogE
         await target.change(current, ChangeRequest.CLAIM, lambda _: True)
 
 
+def revision_from_clock(source: int, host: Host) -> int:
+    """Returns the revision at which a recovery continues from data that ends at `source`. It warns of a wrong clock."""
+    clock = clock_revision(host.now_ms())
+    if is_clock_behind(source, clock):
+        host.log(f"Warning: {WRONG_CLOCK}")
+    return recovery_revision(source, clock)
+
+
 async def force_promotion(
-    target: OperatorClient, entry: CatalogEntry, bump_revision: int, keep_leases: bool, now_ms: int
+    target: OperatorClient, entry: CatalogEntry, bump_revision: int | None, keep_leases: bool, host: Host
 ) -> Description:
     """Activates a copy without its source, and returns its new description.
 
-    The revision rises by `bump_revision`, so that clients do not see one revision twice with different contents. The
-    *epoch*, by which proxies choose among the copies of a keyspace, rises above any that another copy may have.
+    The revision rises by `bump_revision`, or with None to the clock's value, so that clients do not see one revision
+    twice with different contents. The *epoch*, by which proxies choose among the copies of a keyspace, rises above any
+    that another copy may have.
     """
-    assert bump_revision > 0, "the source may have issued revisions that this copy lacks"
+    assert bump_revision is None or bump_revision > 0, "the source may have issued revisions that this copy lacks"
+    if bump_revision is None:
+        revision = (await target.describe()).header.revision
+        bump_revision = revision_from_clock(revision, host) - revision
     epoch = entry.epoch + 2  # A cutover that this copy does not know of may have used the next epoch.
     if entry.name:
         # Proxies never return to a lower epoch, and a backup may predate any number of moves and earlier restores.
-        epoch = max(epoch, now_ms)
+        epoch = max(epoch, host.now_ms())
     return await target.change(
         entry,
         ChangeRequest.FORCE,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from kvorum.base.protocol.bumps import WRONG_CLOCK, is_clock_behind, recovery_revision
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine import backup_expectation, origin, settings
 from kvorum.node.apply.machine.alarms import ALL_KEYSPACES
@@ -18,7 +19,15 @@ from kvorum.node.links.requests import (
 )
 from kvorum.node.membership import Membership
 from kvorum.pb.internal_pb2 import MemberChange, Publish
-from kvorum.pb.operator_pb2 import ClusterSettings, Description, Origin, RevisionBump, UpdateClusterRequest, V2Summary
+from kvorum.pb.operator_pb2 import (
+    ClusterSettings,
+    Description,
+    Origin,
+    RaiseRevisionRequest,
+    RevisionBump,
+    UpdateClusterRequest,
+    V2Summary,
+)
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmType,
@@ -55,6 +64,7 @@ class ClusterState:
             Op.DOWNGRADE: self._downgrade,
             Op.RETIRE_ALL: keyspaces.retire_all,
             Op.BUMP_REVISION: self._bump_revision,
+            Op.RAISE_REVISION: self._raise_revision,
             Op.UPDATE_CLUSTER: self._update_settings,
             Op.KEYSPACE_CREATE: keyspaces.create,
             Op.KEYSPACE_STAGE: partial(keyspaces.create, is_staged=True),
@@ -109,22 +119,54 @@ class ClusterState:
         return sorted(member.name for member, release in releases if release and ENABLES_AUTH in release.capabilities)
 
     def _bump_revision(self, body: bytes) -> bytes:
+        """Executes --force-new-cluster with an explicit amount."""
+        amount, before = int.from_bytes(body), self._store.revision
+        self._skip_to(before + amount, self._v2_index + amount)
+        self._record_bump(before)
+        return b""
+
+    def _raise_revision(self, body: bytes) -> bytes:
+        """Executes --force-new-cluster without an amount, or the raise that is due after a restore.
+
+        The result depends only on the request and the revision. A member that was restored by an earlier release has
+        no record of the due raise, and must get the same.
+        """
+        request, before = RaiseRevisionRequest.FromString(body), self._store.revision
+        if not request.HasField("due"):
+            self._skip_to_clock(request.clock_revision, before, self._v2_index)
+            self._record_bump(before)
+        elif request.due.revision == before:
+            self._skip_to_clock(request.clock_revision, request.due.source_revision, request.due.source_v2_index)
+            self._add_rows([(origin.ROW, origin.without_due_raise(self.read_origin()))])
+        return b""
+
+    def _skip_to_clock(self, clock: int, source_revision: int, source_v2_index: int) -> None:
+        if is_clock_behind(max(source_revision, source_v2_index), clock):
+            self._context.warn(WRONG_CLOCK)
+        self._skip_to(recovery_revision(source_revision, clock), recovery_revision(source_v2_index, clock))
+
+    def _skip_to(self, revision: int, v2_index: int) -> None:
         """Skips the revisions and v2 indexes that lost writes may have had, and compacts, so that watchers list again.
 
         A default keyspace that is not active is left to its promotion.
         """
-        amount, store = int.from_bytes(body), self._store
-        bump = RevisionBump(from_revision=store.revision, index=self._context.request_index)
-        if self._keyspaces.default.replica.rejection is None:
-            store.mvcc.bump_revision_to(store.revision + amount)
-            store.compact_to(store.revision, may_hash=False)
-        bump.to_revision = store.revision
+        store = self._store
+        if self._keyspaces.default.replica.rejection is None and revision > store.revision:
+            store.mvcc.bump_revision_to(revision)
+            store.compact_to(revision, may_hash=False)
         if self.v2 is not None and store.database.format >= V2_FORMAT:
-            self.v2.bump_index(amount)
+            self.v2.raise_index(v2_index)
+
+    @property
+    def _v2_index(self) -> int:
+        return 0 if self.v2 is None else self.v2.tree.state.index
+
+    def _record_bump(self, from_revision: int) -> None:
+        index = self._context.request_index
+        bump = RevisionBump(from_revision=from_revision, to_revision=self._store.revision, index=index)
         self._add_rows([(origin.ROW, origin.with_bump(self.read_origin(), bump))])
-        self.membership.bump_index = bump.index
+        self.membership.bump_index = index
         self.membership.changes += 1
-        return b""
 
     def _update_settings(self, body: bytes) -> bytes:
         request, before = UpdateClusterRequest.FromString(body), self.settings

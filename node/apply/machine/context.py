@@ -57,6 +57,8 @@ class ExecutionContext:
         self.replies: Replies = {}
         self.parking: Parking[Any] = Parking(store.database)
         self.deletion_observer: DeletionObserver | None = None
+        self.warn: Callable[[str], object] = lambda _message: None
+        """Logs a warning about the current request."""
         self.txns = self.leases_granted = self.leases_revoked = 0
         self.granted_ttl_s = histogram("etcd_debugging_lease_ttl_total")
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.node.apply.mvcc.rows import META
-from kvorum.pb.operator_pb2 import Origin, RestoreRecord, RevisionBump
+from kvorum.pb.operator_pb2 import DueRaise, Origin, RestoreRecord, RevisionBump
 
 ROW: Final = META + b"origin"
 
@@ -18,26 +18,46 @@ MAX_ANCESTORS: Final = 64
 MAX_BUMPS: Final = 16
 
 
-def successor(
-    before: Origin, new_id: int = 0, *, is_empty: bool = False, restore: RestoreRecord | None = None
-) -> bytes:
-    """Returns the row that replaces `before`. A restore passes no ID, since each member restores separately."""
-    ancestors = [*before.ancestors, before.id] if before.id else before.ancestors
-    began_empty = before.began_empty if ancestors else is_empty
-    bumps = before.bumps if new_id else ()  # a restore begins another log
-    if new_id and before.HasField("restore"):
-        restore = before.restore
-    after = Origin(
-        id=new_id, ancestors=ancestors[-MAX_ANCESTORS:], began_empty=began_empty, bumps=bumps, restore=restore
-    )
+def restored(before: Origin, record: RestoreRecord | None, due_raise: DueRaise | None) -> bytes:
+    """Returns the row of a store that is restored from data with the origin `before`.
+
+    It has no ID, since each member restores separately, and no bumps, since it begins another log.
+    """
+    ancestors = _ancestors(before)
+    began_empty = bool(ancestors) and before.began_empty
+    return Origin(ancestors=ancestors, began_empty=began_empty, restore=record, due_raise=due_raise).SerializeToString()
+
+
+def successor(before: Origin, new_id: int, *, is_empty: bool) -> bytes:
+    """Returns the row that replaces `before` when the cluster takes a new ID."""
+    after = _copy(before)
+    after.id = new_id
+    after.ancestors[:] = _ancestors(before)
+    if not after.ancestors:
+        after.began_empty = is_empty
     return after.SerializeToString()
 
 
 def with_bump(before: Origin, bump: RevisionBump) -> bytes:
     """Returns the row that also records a revision bump, from which a backup can tell whether writes were lost."""
-    bumps = [*before.bumps, bump][-MAX_BUMPS:]
-    restore = before.restore if before.HasField("restore") else None
-    after = Origin(
-        id=before.id, ancestors=before.ancestors, began_empty=before.began_empty, bumps=bumps, restore=restore
-    )
+    after = _copy(before)
+    after.bumps.append(bump)
+    del after.bumps[:-MAX_BUMPS]
     return after.SerializeToString()
+
+
+def without_due_raise(before: Origin) -> bytes:
+    after = _copy(before)
+    after.ClearField("due_raise")
+    return after.SerializeToString()
+
+
+def _ancestors(before: Origin) -> list[int]:
+    ids = [*before.ancestors, before.id] if before.id else [*before.ancestors]
+    return ids[-MAX_ANCESTORS:]
+
+
+def _copy(origin: Origin) -> Origin:
+    copied = Origin()
+    copied.CopyFrom(origin)
+    return copied

@@ -56,7 +56,12 @@ APPLY: Final = int(Process.APPLY)
 WRITES_V2: Final = ops.having(ops.WRITES_V2)
 _FORWARDED_FLAGS: Final = AUTHENTICATED | HAS_FORWARDED_USER
 
-GENERAL_OPS: Final = ops.having(ops.CHANGES_CHECKS | ops.CHANGES_CATALOG) | {Op.COMPACT, Op.PUBLISH, Op.BUMP_REVISION}
+GENERAL_OPS: Final = ops.having(ops.CHANGES_CHECKS | ops.CHANGES_CATALOG) | {
+    Op.COMPACT,
+    Op.PUBLISH,
+    Op.BUMP_REVISION,
+    Op.RAISE_REVISION,
+}
 """These need more than the fast path does."""
 
 SLICE_BYTES: Final = 24 << 10

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
-from functools import cached_property
+from functools import cached_property, partial
 from hashlib import sha256
 from typing import Final
 
@@ -24,7 +24,7 @@ from kvorum.base.etcd_files.contents import (
 )
 from kvorum.base.etcd_files.layout import FINISHED, SCHEDULED
 from kvorum.base.etcd_files.page import CorruptFile
-from kvorum.base.protocol.bumps import DEFAULT_BUMP, bumped
+from kvorum.base.protocol.bumps import DEFAULT_BUMP, provisional_revision, recovery_revision
 from kvorum.base.protocol.restored import awaiting_promotion
 from kvorum.node.apply.machine import catalog, origin, released, settings
 from kvorum.node.apply.machine.alarms import Alarms
@@ -55,7 +55,15 @@ from kvorum.node.apply.mvcc.rows import (
 from kvorum.node.apply.snapshots.history_import import HistoryImport
 from kvorum.node.apply.v2.restore import restore_tree
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Identities, Origin, ReleasedNames, RestoreRecord
+from kvorum.pb.operator_pb2 import (
+    CatalogEntry,
+    ClusterSettings,
+    DueRaise,
+    Identities,
+    Origin,
+    ReleasedNames,
+    RestoreRecord,
+)
 from kvorum.pb.rpc_pb2 import AlarmMember, AlarmRequest
 
 Row = tuple[bytes, bytes | None]
@@ -68,37 +76,56 @@ class EtcdImport:
     """An import of `file` into the empty `database`.
 
     `replica_cluster`, a cluster's ID, makes the store a replica in that cluster, without the file's leases, alarms,
-    named keyspaces and v2 tree. With `min_revision`, a bump raises each lower revision to that one instead.
+    named keyspaces and v2 tree. `clock` is the `clock_revision` that all members of the new cluster get, if any.
     """
 
-    def __init__(self, file: Buckets, database: Database, replica_cluster: int = 0, min_revision: int = 0) -> None:
-        self._min_revision = min_revision
+    def __init__(self, file: Buckets, database: Database, replica_cluster: int = 0, clock: int = 0) -> None:
+        self._clock = clock
         self._replica_cluster = replica_cluster
         self._file = file
         self._database = database
+        self._saved_revision = 1
         self._revision = 1
 
     def run(
-        self, bump_revision: int, extra_rows: Iterable[Row], cursor: Cursor, record: RestoreRecord | None = None
+        self, bump_revision: int | None, extra_rows: Iterable[Row], cursor: Cursor, record: RestoreRecord | None = None
     ) -> int:
         """Imports the whole file and adds `extra_rows`; returns the revision.
 
-        A positive `bump_revision` advances the revision by that amount and compacts all earlier ones. Raises
-        CorruptFile for invalid contents, and database errors. Only a complete import has a cursor.
+        The revision rises by `bump_revision`. With None it rises to the clock's value or, without a clock, the store
+        records that its cluster must do that at its first start. All earlier revisions are then compacted.
+
+        Raises CorruptFile for invalid contents, and database errors. Only a complete import has a cursor.
         """
         database = self._database
         database.require_format(POINTERS_FORMAT)
         if CATALOG_CREATED in self._catalog and not self._replica_cluster:
             self._import_named(bump_revision)
+        saved_v2_index = 0
         if not self._replica_cluster:
-            restore_tree(self._file.rows(V2_BUCKET), database, bump_revision, self._min_revision)
+            saved_v2_index = restore_tree(self._file.rows(V2_BUCKET), database, partial(self._raised, bump_revision))
         self._import_settings()
         self._import_released_names()
         if record is not None:
             database.require_format(SETTINGS_FORMAT)
-        self._import(bump_revision, [*extra_rows, *self._origin_rows(record)], cursor)
+        history_bytes = self._import(bump_revision)
+        due = self._due_raise(saved_v2_index) if bump_revision is None and not self._clock else None
+        database.pending.update([*extra_rows, *self._origin_rows(record, due)])
+        database.commit(Position(cursor, self._revision, history_bytes))
         database.flush()
         return self._revision
+
+    def _due_raise(self, saved_v2_index: int) -> DueRaise:
+        """Earlier releases ignore this record, so they must not open a store that is unsafe without the raise."""
+        if self._revision < self._saved_revision + DEFAULT_BUMP:
+            self._database.require_format(RELEASED_NAMES_FORMAT)
+        return DueRaise(revision=self._revision, source_revision=self._saved_revision, source_v2_index=saved_v2_index)
+
+    def _raised(self, bump_revision: int | None, saved: int) -> int:
+        """Returns the new value of a saved revision or v2 index."""
+        if bump_revision is None and not self._clock:
+            return provisional_revision(saved)
+        return recovery_revision(saved, self._clock, bump_revision)
 
     def _import_settings(self) -> None:
         row = self._catalog.get(CATALOG_SETTINGS, b"")
@@ -122,30 +149,29 @@ class EtcdImport:
             self._database.require_format(RELEASED_NAMES_FORMAT)
             self._database.pending.update(released.rows_of(stored))
 
-    def _origin_rows(self, record: RestoreRecord | None) -> list[Row]:
+    def _origin_rows(self, record: RestoreRecord | None, due: DueRaise | None) -> list[Row]:
         try:
-            row = origin.successor(Origin.FromString(self._catalog.get(CATALOG_ORIGIN, b"")), restore=record)
+            row = origin.restored(Origin.FromString(self._catalog.get(CATALOG_ORIGIN, b"")), record, due)
         except DecodeError as error:
             raise CorruptFile(f"the origin cannot be read: {error}") from None
         return [(origin.ROW, row)] if row else []
 
-    def _import_named(self, bump_revision: int) -> None:
-        """A keyspace's promotion adds the default bump, so one that awaits it gets only the rest of a larger one.
+    def _import_named(self, bump_revision: int | None) -> None:
+        """Imports the named keyspaces, which stay retired until a promotion raises their revisions.
 
-        The command that sets `min_revision` promotes the keyspaces itself, and adds only 1.
+        That adds at least the default bump to a revision above the clock, so they get only the rest of a larger one.
         """
+        excess = max(0, (bump_revision or 0) - DEFAULT_BUMP)
         database = self._database
         database.require_format(KEYSPACES_FORMAT)
         database.pending[CREATED] = self._catalog[CATALOG_CREATED]
         for keyspace_id in listed_ids(self._catalog):
-            part = EtcdImport(
-                KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id), 0, self._min_revision
-            )
+            part = EtcdImport(KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
             entry = part._catalog_entry()
             if entry.id != keyspace_id:
                 raise CorruptFile(f"keyspace {keyspace_id:x} has no catalog entry")
-            excess = bump_revision if self._min_revision else max(0, bump_revision - DEFAULT_BUMP)
-            part._import(excess if awaiting_promotion([entry]) else 0, (), Cursor())
+            history_bytes = part._import(excess if awaiting_promotion([entry]) else 0)
+            part._database.commit(Position(Cursor(), part._revision, history_bytes))
             database.require_format(part._database.format)
             database.pending[keyspace_row(keyspace_id)] = LIVE
 
@@ -153,15 +179,16 @@ class EtcdImport:
     def _catalog(self) -> dict[bytes, bytes]:
         return dict(self._file.rows(CATALOG_BUCKET))
 
-    def _import(self, bump_revision: int, extra_rows: Iterable[Row], cursor: Cursor) -> None:
+    def _import(self, bump_revision: int | None) -> int:
+        """Imports one keyspace, except for the commit of its last rows. Returns the size of its history."""
         database = self._database
         leases = {} if self._replica_cluster else self._read_leases()
         history = HistoryImport(database, None if self._replica_cluster else leases)
         history.run(self._file.batches(b"key"))
         scheduled, finished = self._read_compaction()
-        self._revision = max(history.revision, scheduled)
-        if bump_revision:
-            self._revision = bumped(self._revision, bump_revision, self._min_revision)
+        self._saved_revision = max(history.revision, scheduled)
+        self._revision = self._raised(bump_revision, self._saved_revision)
+        if self._revision > self._saved_revision:
             if self._revision >= REVISION_END:
                 raise ValueError(f"invalid revision {self._revision}")
             scheduled = self._revision
@@ -191,8 +218,7 @@ class EtcdImport:
         identities = Identities.FromString(pending.get(auth_rows.IDENTITIES) or b"")
         if identities.revoked_names or entry.settings.revoked_names:
             database.require_format(REVOKED_NAMES_FORMAT)
-        pending.update(extra_rows)
-        database.commit(Position(cursor, self._revision, history.row_bytes))
+        return history.row_bytes
 
     def _catalog_entry(self) -> CatalogEntry:
         try:

@@ -109,8 +109,8 @@ class V2Machine:
             return reply[: REPLY.size] + b'{"action":"%b"}\n' % ACTION_NAMES[request.action]
         return reply
 
-    def bump_index(self, amount: int) -> None:
-        self._state.raise_index(self._state.index + amount)
+    def raise_index(self, index: int) -> None:
+        self._state.raise_index(index)
         self._store.database.pending[rows.STATE] = self._state.pack()
 
     def _write(self, request: Request, caller: bytes, may_overwrite: bool) -> tuple[int, bytes]:

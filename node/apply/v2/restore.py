@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from kvorum.base.etcd_files.page import CorruptFile
-from kvorum.base.protocol.bumps import bumped
 from kvorum.node.apply.mvcc.database import V2_FORMAT, Database
 from kvorum.node.apply.mvcc.rows import V2
 from kvorum.node.apply.v2.accounts import Accounts
@@ -16,8 +15,12 @@ from kvorum.node.apply.v2.tree import Tree
 _BATCH_BYTES = 1 << 20
 
 
-def restore_tree(rows: Iterable[tuple[bytes, bytes]], database: Database, bump: int, min_index: int = 0) -> None:
-    """Writes a bucket's rows, and raises the index as `bumped` does a revision. Raises CorruptFile."""
+def restore_tree(rows: Iterable[tuple[bytes, bytes]], database: Database, raised: Callable[[int], int]) -> int:
+    """Writes a bucket's rows, with the index that `raised` derives from the saved one. Raises CorruptFile.
+
+    Returns the saved index, or 0 without any rows.
+    """
+    saved_index = 0
     batch, size_bytes, has_rows = [], 0, False
     try:
         for key, value in rows:
@@ -36,7 +39,9 @@ def restore_tree(rows: Iterable[tuple[bytes, bytes]], database: Database, bump: 
                 raise CorruptFile("the v2 tree has no index")
             state = Tree(database).state
             Accounts(database, state)
-            state.raise_index(bumped(state.index, bump, min_index))
+            saved_index = state.index
+            state.raise_index(raised(saved_index))
             database.pending[STATE] = state.pack()
     except (struct.error, ValueError) as error:
         raise CorruptFile(f"the v2 tree cannot be read: {error}") from None
+    return saved_index

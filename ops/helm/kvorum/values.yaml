@@ -66,6 +66,7 @@ proxy:
 
 backup:
   url: "" # enables the continuous backup: s3://BUCKET/PREFIX, or a directory below /backup
+  allowIncomplete: false # backup: restore although it lacks a keyspace or its newest writes
   claim: "" # an existing PersistentVolumeClaim, mounted at /backup
   envSecret: "" # a Secret with the AWS_… variables
   keySecret: "" # a Secret whose entry `keys` encrypts the backup
@@ -96,4 +97,4 @@ bootstrap:
   file: "" # snapshot: the path within the claim, the newest scheduled snapshot by default
   survivor: 0 # survivor: the number of its pod
   attempt: 1 # raise it to make a sync repeat a restore that it has done
-  bumpRevision: 1000000000 # keeps clients from seeing the revision fall
+  bumpRevision: 0 # an amount to add to the revision; with 0, the revision derives from the clock

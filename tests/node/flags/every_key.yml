@@ -145,4 +145,4 @@ memory-mlock: false
 feature-gates: InitialCorruptCheck=false,FastLeaseKeepAlive=true
 unsafe-no-fsync: false
 force-new-cluster: false
-force-new-cluster-bump-revision: 1000000000
+force-new-cluster-bump-revision: clock

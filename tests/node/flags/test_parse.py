@@ -256,6 +256,7 @@ PAIR = ("x", "y")
 TWO_VALUES: dict[str, tuple[str, ...]] = {
     "link-transport": ("auto", "zeromq"),
     "memory-limit": ("", "1GiB"),
+    "force-new-cluster-bump-revision": ("clock", "0"),
     "audit-log-reads": ("false", "true", "--audit-log-path=audit.log"),
     "prefer-cluster-retention": ("false", "true", "--auto-compaction-retention=8"),
     "initial-retention": ("", "8h"),

@@ -7,7 +7,7 @@ from hashlib import sha256
 import pytest
 
 from kvorum import Client, EtcdError
-from kvorum.base.protocol.bumps import MAX_EXACT_REVISION, bumped, clock_revision
+from kvorum.base.protocol.bumps import clock_revision
 from kvorum.ctl.subcommands.cluster.restore import RESTORE, UPLOAD
 from kvorum.node.datadir import STAGING
 from kvorum.node.identity import MemberIdentity
@@ -53,16 +53,6 @@ def snapshot(tmp_path):
         return save(source.address, tmp_path / "snapshot.db")
 
 
-def test_revision_of_a_later_restore_is_higher_whichever_snapshot_it_has():
-    now_ms = 1_800_000_000_000
-    first = bumped(100, 10**9, clock_revision(now_ms))
-    second = bumped(first + 10_000, 10**9, clock_revision(now_ms + 1000))
-    third = bumped(100, 10**9, clock_revision(now_ms + 2000))
-    assert first + 10_000 < second < second + 10_000 < third
-    assert clock_revision(now_ms + 200 * 366 * 86_400_000) < MAX_EXACT_REVISION
-    assert bumped(third, 10**9, clock_revision(now_ms)) == third + 10**9  # the clock is behind
-
-
 @pytest.mark.live
 @pytest.mark.smoke
 def test_restore_keeps_the_sources_lack_of_authentication_and_retention(tmp_path, snapshot):
@@ -96,7 +86,7 @@ def test_three_members_get_keyspaces_and_settings_and_a_replaced_one_enables_not
         first = restore(cluster, f"--from={snapshot} --yes")
         assert first["activated"] == ["shop"] and len(cluster.voters()) == 3
         shop = json.loads(cluster.ctl("--keyspace=shop get k -w json"))
-        assert (shop["count"], shop["header"]["revision"]) == (1, first["revision"] + 1)
+        assert shop["count"] == 1 and 0 < shop["header"]["revision"] - first["revision"] < 10**9
         cluster.assert_hashes_equal()
         member = cluster.members[1]
         old_id = cluster.id_of(member)

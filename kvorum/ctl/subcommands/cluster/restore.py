@@ -16,13 +16,14 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
-from kvorum.base.protocol.bumps import MAX_EXACT_REVISION, clock_revision
+from kvorum.base.protocol.bumps import DEFAULT_BUMP, WRONG_CLOCK, clock_revision
 from kvorum.base.protocol.methods import JOIN_RESTORE, JOIN_UPLOAD
 from kvorum.base.protocol.restored import as_restored, awaiting_promotion
 from kvorum.base.times import format_time
 from kvorum.client import api
 from kvorum.ctl.session import create_client
 from kvorum.ctl.subcommands.cluster.init import MIN_TIMEOUT_S, TEMPORARY
+from kvorum.ctl.subcommands.cluster.restore_revocations import Outcome, revoke_in_cluster, revoke_in_keyspace
 from kvorum.ctl.subcommands.cluster.restore_source import Contents, Snapshot, open_source
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, log, operator_command
 from kvorum.ctl.tls_hints import tls_hint
@@ -122,15 +123,38 @@ async def restore(context: OperatorContext) -> None:
             async with source.open() as snapshot:
                 contents = snapshot.inspect(has_checksum=not flags["skip-hash-check"])
                 plan = _plan(context, snapshot, contents, source_id)
+                await _confirm_omissions(context, snapshot.omissions)
                 await _confirm_contents(context, contents)
                 is_new = True
                 await waiting.restore(snapshot, plan)
         except ClusterRuns:
             pass  # `_require_source` checks whether this restore has created it
-    members = await wait_for_members(context, source_id, wait_s)
+        members = await wait_for_members(context, source_id, wait_s)
+        if is_new:
+            await _warn_of_wrong_clock(context, plan)
+        named = await _restored_keyspaces(context)
+        newest = {} if flags["replica"] else await source.later_revocations(named)
+    # Named keyspaces get their revocations before they serve. The default one accepts them only while it is active.
+    revocations = []
+    for entry in (entry for entry in named if entry.name in newest):
+        revocations += await revoke_in_keyspace(context, entry, newest[entry.name])
     activated = await _activate(context, is_confirmed=is_new)
     cluster = await OperatorClient(context.keyspaces.connection).peek()
-    _show(context, cluster, members, activated, is_new)
+    if "" in newest:
+        revocations += await revoke_in_cluster(context, newest[""])
+    _show(context, cluster, members, activated, revocations, is_new)
+
+
+async def _warn_of_wrong_clock(context: OperatorContext, plan: RestorePlan) -> None:
+    revision = (await OperatorClient(context.keyspaces.connection).peek()).header.revision
+    if plan.min_revision and revision >= plan.min_revision + DEFAULT_BUMP:
+        log(f"Warning: {WRONG_CLOCK}, which shows {format_time(plan.record.unix_ms)}.")
+
+
+async def _restored_keyspaces(context: OperatorContext) -> list[CatalogEntry]:
+    """Returns the named keyspaces that are active, or await their activation."""
+    entries = [copy.entry for copy in (await context.keyspaces.catalog()).keyspaces]
+    return [*(entry for entry in entries if entry.state == CatalogEntry.ACTIVE), *awaiting_promotion(entries)]
 
 
 def _check_flags(context: OperatorContext) -> None:
@@ -146,15 +170,13 @@ def _check_flags(context: OperatorContext) -> None:
 def _plan(context: OperatorContext, snapshot: Snapshot, contents: Contents, source_id: bytes) -> RestorePlan:
     """Returns how the members must restore the snapshot.
 
-    Raises CommandFailed if the command could not finish after the commit, or the clock is wrong.
+    Raises CommandFailed if the command could not finish after the commit.
     """
     flags, now_ms = context.flags, context.host.now_ms()
     if contents.has_auth and context.session.user is None and not flags["cert"]:
         raise CommandFailed("the source has authentication: pass --user=root, or root's certificate")
     keeps_revision = flags["replica"] or flags["keep-revision"]
     min_revision = 0 if keeps_revision else clock_revision(now_ms)
-    if not keeps_revision and not 0 < min_revision < MAX_EXACT_REVISION // 2:
-        raise CommandFailed(f"the revision derives from the clock, which shows {format_time(now_ms)}: correct it")
     return RestorePlan(
         sha256=snapshot.sha256,
         size_bytes=snapshot.size_bytes,
@@ -162,6 +184,19 @@ def _plan(context: OperatorContext, snapshot: Snapshot, contents: Contents, sour
         is_replica=flags["replica"],
         record=RestoreRecord(source_id=source_id, unix_ms=now_ms, lacked_auth=not contents.has_auth),
     )
+
+
+async def _confirm_omissions(context: OperatorContext, omissions: Sequence[str]) -> None:
+    """--yes does not suffice, because a script that has it was written for a complete backup."""
+    if not omissions:
+        return
+    text = "The restored cluster will lack data:\n" + "\n".join(f"- {omission}" for omission in omissions)
+    if context.flags["allow-incomplete"]:
+        log(text)
+    elif context.flags["yes"]:
+        raise CommandFailed(text, hint="Nothing was changed. To accept that, add --allow-incomplete.")
+    else:
+        await context.confirm(f"{text}\nIn a script, --allow-incomplete accepts that.")
 
 
 async def _confirm_contents(context: OperatorContext, contents: Contents) -> None:
@@ -234,12 +269,13 @@ async def _activate(context: OperatorContext, *, is_confirmed: bool) -> list[Cat
     entries = awaiting_promotion([copy.entry for name in inventory.names for copy in inventory.copies(name)])
     if not is_confirmed:
         await _confirm_activation(context, entries)
+    bump = 1 if context.flags["keep-revision"] else None
+    keep_leases = context.flags["keep-leases"]
     limit = asyncio.Semaphore(CONCURRENCY)
 
     async def promote(entry: CatalogEntry) -> None:
-        async with limit:  # The restore has raised the revision already, or the operator keeps it.
-            keep_leases, now_ms = context.flags["keep-leases"], context.host.now_ms()
-            await recovery.force_promotion(inventory.open(entry), entry, 1, keep_leases, now_ms)
+        async with limit:
+            await recovery.force_promotion(inventory.open(entry), entry, bump, keep_leases, context.host)
         progress.advance(1)
 
     with ProgressBar("activating", len(entries)) as progress:
@@ -275,6 +311,7 @@ def _show(
     cluster: Description,
     members: Sequence[Member],
     activated: Sequence[CatalogEntry],
+    revocations: Sequence[Outcome],
     is_new: bool,
 ) -> None:
     names = sorted(member.name for member in members)
@@ -287,8 +324,10 @@ def _show(
         text = f"The {subject} was already restored from this source at {at}, and keeps its data\n"
     if activated:
         text += f"Activated {len(activated)} of its keyspaces\n"
-    warnings = _warnings(cluster)
+    text += "".join(f"{outcome}\n" for outcome in revocations if not outcome.error)
+    warnings = [*_warnings(cluster), *(str(outcome) for outcome in revocations if outcome.error)]
     for warning in warnings:
         log(f"Warning: {warning}.")
     fields = {"cluster_id": cluster_id, "members": names, "created": is_new, "revision": cluster.header.revision}
+    fields["revocations"] = [outcome._asdict() for outcome in revocations]
     context.show(text, fields | {"activated": [entry.name for entry in activated], "warnings": warnings})

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from functools import cached_property
 from hashlib import file_digest
@@ -19,13 +19,17 @@ from kvorum.base.etcd_files.contents import CATALOG_BUCKET, CATALOG_ENTRY, V2_BU
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.times import format_time
+from kvorum.ctl.subcommands.cluster.restore_revocations import Lists
 from kvorum.ctl.subcommands.copying.backup import log_warnings, open_backup, target_of, write_interruptibly
 from kvorum.ctl.subcommands.copying.operator import log
+from kvorum.pb.backup_pb2 import Timeline
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.backup.export import moment_ms, replay_cluster
-from kvorum.tools.backup.reader import Backup
+from kvorum.tools.backup.interfaces import Damage
+from kvorum.tools.backup.layout import keyspace_label
+from kvorum.tools.backup.reader import Backup, Moment, Omission, Target
 
-BACKUP_FLAGS: Final = ("to-time", "to-revision", "encryption-key-file")
+BACKUP_FLAGS: Final = ("to-time", "to-revision", "encryption-key-file", "allow-incomplete", "disable-auth")
 
 
 class Contents(NamedTuple):
@@ -39,8 +43,10 @@ class Contents(NamedTuple):
 class Snapshot:
     """An open snapshot file."""
 
-    def __init__(self, file: BinaryIO, label: str) -> None:
+    def __init__(self, file: BinaryIO, label: str, omissions: Sequence[str] = ()) -> None:
         self._file = file
+        self.omissions = omissions
+        """The data that the source had at this moment, and that the file lacks."""
         self.label = label
         self.size_bytes = os.fstat(file.fileno()).st_size
 
@@ -87,6 +93,10 @@ class FileSource:
     async def open(self) -> AsyncIterator[Snapshot]:
         yield self._snapshot
 
+    async def later_revocations(self, _entries: Sequence[CatalogEntry]) -> dict[str, Lists]:
+        """A file has no record of what followed it."""
+        return {}
+
 
 class BackupSource:
     def __init__(self, backup: Backup, flags: ParsedFlags) -> None:
@@ -106,14 +116,57 @@ class BackupSource:
             with ProgressBar("exporting", 0) as progress:
                 self._backup.on_read = progress.advance
                 async with replay_cluster(self._backup, target, path.parent, warnings.append) as moments:
+                    self._require_same_auth(moments)
                     await write_interruptibly(self._backup, path, moments, True, progress)
-            log_warnings(warnings)
+            omissions = [warning for warning in warnings if isinstance(warning, Omission)]
+            log_warnings([warning for warning in warnings if warning not in omissions])
             at = format_time(moment_ms(moments, target))
             log(f"The backup has revision {moments[0].revision}, and nothing newer than {at}")
             with path.open("rb") as file:
                 if os.name == "posix":  # a killed command then leaves no unencrypted copy behind
                     path.unlink()
-                yield Snapshot(file, "the export")
+                yield Snapshot(file, "the export", omissions)
+
+    def _newest_timeline(self, name: str, lineage: int) -> Timeline | None:
+        """A name may have been used again for another keyspace, which has another lineage."""
+        timelines = reversed(self._backup.timelines(name))
+        return next((timeline for timeline in timelines if not name or timeline.lineage == lineage), None)
+
+    def _require_same_auth(self, moments: Sequence[Moment]) -> None:
+        """Raises CommandFailed if a keyspace enabled its authentication after the moment, unless a flag allows it."""
+        opened = []
+        for moment in moments:
+            newest = self._newest_timeline(moment.timeline.name, moment.timeline.lineage)
+            if newest is not None and newest.head.auth_enabled and not moment.state.users.enabled:
+                opened.append(keyspace_label(moment.timeline.name))
+        if opened and not self._flags["disable-auth"]:
+            raise CommandFailed(
+                f"authentication was enabled after this moment, so any client could read {', '.join(opened)}",
+                hint="Nothing was changed. To accept that, add --disable-auth, and enable it again afterwards.",
+            )
+
+    async def later_revocations(self, entries: Sequence[CatalogEntry]) -> dict[str, Lists]:
+        """Returns, by name, the backup's newest revocations of these keyspaces and the default one.
+
+        It returns none if the newest moment was restored, which has them already. Raises BackupError.
+        """
+        if target_of(self._flags) == Target():
+            return {}
+        try:
+            return await self._read_revocations(entries)
+        except Damage as error:
+            await self._backup.trim(error)
+            log_warnings([f"the backup is incomplete, so its last revocations may be missing: {error}"])
+            return await self._read_revocations(entries)
+
+    async def _read_revocations(self, entries: Sequence[CatalogEntry]) -> dict[str, Lists]:
+        found = (self._newest_timeline(entry.name, entry.lineage) for entry in (CatalogEntry(), *entries))
+        timelines = [timeline for timeline in found if timeline is not None]
+        with ProgressBar("reading revocations", 0) as progress:
+            self._backup.on_read = progress.advance
+            async with self._backup.replay_timelines(timelines, Target(), None) as moments:
+                states = {moment.timeline.name: moment.state for moment in moments}
+        return {name: state.entry.settings if name else state.users.identities for name, state in states.items()}
 
 
 @asynccontextmanager

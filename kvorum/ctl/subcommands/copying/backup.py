@@ -49,7 +49,7 @@ from kvorum.tools.backup.instances import Instance, State
 from kvorum.tools.backup.interfaces import BackupError, StoreUnavailable, WrongBackup, WrongKey
 from kvorum.tools.backup.layout import keyspace_label
 from kvorum.tools.backup.observer import LIST_LEASES_S
-from kvorum.tools.backup.reader import Backup, Moment, Target
+from kvorum.tools.backup.reader import Backup, Moment, Omission, Target
 from kvorum.tools.backup.report import FORGET_BACKUP
 from kvorum.tools.backup.stores.keys import read_key_file
 from kvorum.tools.backup.stores.objects import Objects
@@ -292,6 +292,7 @@ async def export(session: Session, backup: Backup) -> None:
     lines.append(f"Snapshot saved at {session.flags.arguments[0]}{overwriting}\n")
     fields = {"file": str(path), "size_bytes": size, "overwritten": is_replaced, "moment": format_time(at_ms)}
     fields |= {"keyspaces": keyspaces, "older": older, "warnings": log_warnings(warnings)}
+    fields["omissions"] = [warning for warning in warnings if isinstance(warning, Omission)]
     _show(session, "".join(lines), fields)
 
 

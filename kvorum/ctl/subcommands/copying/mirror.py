@@ -10,6 +10,7 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import nullcontext
+from enum import Enum, auto
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
@@ -26,7 +27,7 @@ from kvorum.ctl.long_jobs import RETRY_DELAY_S, map_concurrently, with_retries
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, client_kwargs, create_client
 from kvorum.ctl.settings import EXIT_NO_LOGIN, Tls, parse_user
 from kvorum.ctl.subcommands.copying.mirror_leases import MirrorLeases
-from kvorum.ctl.subcommands.copying.mirror_recovery import may_have_lost_writes, read_bumps
+from kvorum.ctl.subcommands.copying.mirror_recovery import read_bumps
 from kvorum.ctl.subcommands.load.scratch import on_first_signal
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest
@@ -132,6 +133,14 @@ class Batch:
         return ops
 
 
+class Extra(Enum):
+    """The treatment of the keys that only the destination has, during a copy."""
+
+    KEEP = auto()
+    DELETE = auto()
+    STOP = auto()
+
+
 class MirrorOptions(NamedTuple):
     mapping: KeyMapping
     revision: int
@@ -176,7 +185,7 @@ class Mirror:
         options = self._options
         has_start_revision = bool(self.revision) or (options.resume and await self._load_checkpoint())
         if options.prune or not has_start_revision:
-            await self._copy(delete_extra=options.prune)
+            await self._copy(Extra.DELETE if options.prune else Extra.KEEP)
         elif options.once:
             await self._catch_up()
         while not options.once:
@@ -186,32 +195,51 @@ class Mirror:
                 if not options.prune:
                     raise self._source_behind_error() from None
                 self._warn("The source was rolled back: copying again")
+                await self._copy(Extra.DELETE)
             except Compacted:
-                if await self._recover_from_compaction():
-                    continue
-            await self._copy(delete_extra=True)
+                if not await self._skip_bump():
+                    await self._copy_after_compaction()
 
-    async def _recover_from_compaction(self) -> bool:
-        """Returns True after skipping a revision bump before which nothing was missed, and False if a copy is needed.
+    async def _skip_bump(self) -> bool:
+        """Continues after a recovery's revision bump if the mirror is exactly at its start. Returns whether it is."""
+        bump = next((bump for bump in await read_bumps(self._source) if bump.from_revision == self.revision), None)
+        if bump is None or await self._has_writes_after_checkpoint():  # `self.revision` then does not bound the mirror
+            return False
+        self._warn(f"A recovery has raised the source's revision to {bump.to_revision}: continuing there")
+        await self._flush(bump.to_revision)
+        return True
 
-        Raises CommandFailed if a recovery may have lost mirrored writes, as for a source that is behind.
-        """
-        revision = (await self._source_header()).revision
-        bumps = await read_bumps(self._source)
-        is_lossy = may_have_lost_writes(self.revision, revision, bumps)
-        if bumps and await self._has_writes_after_checkpoint():  # `self.revision` then does not bound the mirror
-            is_lossy = is_lossy or any(self.revision < bump.to_revision for bump in bumps)
-            bumps = ()
-        if is_lossy and not self._options.prune:
-            text = f"the source has jumped from revision {self.revision} to {revision}, so it may have lost writes"
-            raise CommandFailed(f"{text}: if the source was restored, --prune rolls the mirror back too")
-        for bump in bumps:
-            if bump.from_revision == self.revision and not is_lossy:
-                self._warn(f"A recovery has raised the source's revision to {bump.to_revision}: continuing there")
-                await self._flush(bump.to_revision)
-                return True
+    async def _copy_after_compaction(self) -> None:
         self._warn("The source has compacted the changes that the mirror has missed: copying again")
-        return False
+        await self._copy(Extra.DELETE if self._options.prune else Extra.STOP)
+
+    async def _require_nothing_to_undo(self, revision: int) -> None:
+        """Raises CommandFailed unless the source at `revision` differs only by puts that the mirror has missed.
+
+        Without the history, a key that only the destination has may be its own, deleted at the source, or lost there
+        in a recovery. An older value at the source may be such a loss too. Only the operator can tell.
+        """
+        count, listed = 0, list[str]()
+        async for name, item in self._differences("comparing", revision):
+            if item is not None and (item.mod_revision > self.revision or (self._options.leases and item.lease)):
+                continue  # a missed put, or a key whose lease has expired only in the mirror
+            count += 1
+            if count <= MAX_LISTED_KEYS:
+                reason = "not in the source" if item is None else "changed in the mirror, or rolled back in the source"
+                listed.append(f"{quoted(name)}: {reason}")
+        if not count:
+            return
+        text = (
+            f"the source has compacted the changes after revision {self.revision}, or was restored and may have lost "
+            f"writes, so the mirror cannot tell which side is right for {count} keys"
+        )
+        restart = "run the command again without --rev" if self._options.revision else "run the command again"
+        if self._options.resume:
+            restart = f"delete the key {self._checkpoint_key.decode()} in the destination and {restart}"
+        choices = f"To keep the keys that only the destination has, and overwrite the others, {restart}."
+        if self._options.mapping.can_prune:
+            choices += " To make the destination equal to the source, which deletes those keys, add --prune."
+        raise CommandFailed(_with_list(text, listed, count), hint=choices)
 
     async def _has_writes_after_checkpoint(self) -> bool:
         """Returns whether an interrupted run may have written past the revision that it stored."""
@@ -263,31 +291,30 @@ class Mirror:
             async for key, item in differences(current_keys, previous_keys, KeyMapping(b"", b""), self._options.leases):
                 await self._add(mapping(key), item)
         except Compacted:
-            if await self._recover_from_compaction():
+            if await self._skip_bump():
                 await self._catch_up()
             else:
-                await self._copy(delete_extra=False)
+                await self._copy_after_compaction()
             return
         if self._options.revision:
             await self._flush(revision)
         else:  # an interrupted run may have written past the revision that it stored
-            await self._copy(delete_extra=False, revision=revision)
+            await self._copy(Extra.KEEP, revision)
 
-    async def _copy(self, delete_extra: bool, revision: int = 0) -> None:
-        """Write what differs from the source at `revision` (0: the current one). `delete_extra`: also delete the keys
-        that the source does not have. A compaction restarts the comparison, but what has been copied is not written
-        again."""
-        if delete_extra and not self._options.mapping.can_prune:
-            raise CommandFailed("deleted keys cannot be identified at the destination's root: empty it and start again")
+    async def _copy(self, extra: Extra, revision: int = 0) -> None:
+        """Write what differs from the source at `revision` (0: the current one). A compaction restarts the comparison,
+        but what has been copied is not written again."""
         self._copying = True
         while True:
             await self._flush(0)
             revision = revision or (await self._source_header()).revision
             try:
-                if self._copy_revisions and not delete_extra:
+                if extra is Extra.STOP:
+                    await self._require_nothing_to_undo(revision)
+                elif extra is Extra.KEEP and self._copy_revisions:
                     await self._delete_outdated_copies(revision)
                 async for name, item in self._differences("copying", revision):
-                    if item is not None or delete_extra:
+                    if item is not None or extra is Extra.DELETE:
                         await self._add(name, item)
                 break
             except Compacted:
@@ -446,7 +473,7 @@ class Mirror:
             except Compacted:
                 self._warn("A compaction interrupted the comparison: continuing at the current revision")
                 if self._options.once:
-                    await self._copy(delete_extra=self._options.prune)
+                    await self._copy(Extra.DELETE if self._options.prune else Extra.KEEP)
                 else:
                     self.revision = (await self._source_header()).revision
 
@@ -552,12 +579,18 @@ async def _connect_both(session: Session, source: AsyncClient, target: AsyncClie
 
 
 def _describe_mismatches(mirror: Mirror, mismatch_count: int, options: MirrorOptions) -> str:
-    lines = [f"{mismatch_count} keys of the mirror differ from the source at revision {mirror.revision}"]
-    lines += [f"  {mismatch}" for mismatch in mirror.mismatches]
-    if mismatch_count > MAX_LISTED_KEYS:
-        lines.append(f"  and {mismatch_count - MAX_LISTED_KEYS} more")
+    heading = f"{mismatch_count} keys of the mirror differ from the source at revision {mirror.revision}"
+    text = _with_list(heading, mirror.mismatches, mismatch_count)
     if options.mapping.can_prune and not options.prune:
-        lines.append("--prune deletes the keys that are not in the source")
+        text += "\n--prune deletes the keys that are not in the source"
+    return text
+
+
+def _with_list(heading: str, listed: list[str], count: int) -> str:
+    """Returns the heading, followed by the lines that describe the first of `count` keys."""
+    lines = [heading, *(f"  {line}" for line in listed)]
+    if count > len(listed):
+        lines.append(f"  and {count - len(listed)} more")
     return "\n".join(lines)
 
 

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
+from kvorum.base.cli.revision_bump import explicit_bump
 from kvorum.base.protocol.restored import has_unknown_cause, state_before_restore
 from kvorum.ctl.operator_commands import SEED
 from kvorum.ctl.settings import reject_unused_tls
@@ -195,7 +196,7 @@ async def _can_abort_normally(target: Awaitable[OperatorClient], attempt_ids: li
 
 @operator_command
 async def promote(context: OperatorContext) -> None:
-    bump, keep_leases = context.flags["bump-revision"], context.flags["keep-leases"]
+    bump, keep_leases = explicit_bump(context.flags), context.flags["keep-leases"]
     if context.flags["dry-run"] and not context.flags["restored"]:
         raise CommandFailed("--dry-run requires --restored", EXIT_BAD_ARGUMENTS)
     if not context.flags["force"] and not context.flags["dry-run"]:
@@ -203,7 +204,7 @@ async def promote(context: OperatorContext) -> None:
         if context.flags["restored"]:
             hint = "--dry-run lists the keyspaces."
         raise CommandFailed("promote can lose writes, and requires --force", EXIT_BAD_ARGUMENTS, hint)
-    if bump <= 0:
+    if bump is not None and bump <= 0:
         raise CommandFailed("--bump-revision must be positive", EXIT_BAD_ARGUMENTS)
     if context.flags["restored"]:
         await replica_all.promote_restored(context, bump, keep_leases)
@@ -219,7 +220,7 @@ async def promote(context: OperatorContext) -> None:
     if keep_leases and before.entry.state != CatalogEntry.RETIRED:
         raise CommandFailed("--keep-leases is only for a retired or restored cluster", EXIT_BAD_ARGUMENTS)
     await context.confirm(forced_promotion_warning(before, bump, keep_leases, await _other_keyspaces(context)))
-    after = await recovery.force_promotion(target, before.entry, bump, keep_leases, context.host.now_ms())
+    after = await recovery.force_promotion(target, before.entry, bump, keep_leases, context.host)
     text = f"The {_subject(context)} is active at revision {after.header.revision}, epoch {after.entry.epoch}\n"
     context.show(text, status_of(after, context.host.now_ms()))
 

@@ -12,6 +12,7 @@ from typing import Any, Final, NoReturn
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
+from kvorum.base.cli.revision_bump import describe_rise
 from kvorum.base.protocol.restored import awaiting_promotion
 from kvorum.ctl.operator_commands import SETTINGS
 from kvorum.ctl.subcommands.copying.operator import LOG_PROGRESS_S, OperatorContext, log
@@ -178,7 +179,7 @@ async def _is_available(target: CatalogClient) -> bool:
     return True
 
 
-async def promote(context: OperatorContext, bump_revision: int) -> None:
+async def promote(context: OperatorContext, bump_revision: int | None) -> None:
     inventory = await Inventory.read(context.keyspaces)
     replicas, others = switch.promotable(inventory)
     if replicas:
@@ -189,7 +190,7 @@ async def promote(context: OperatorContext, bump_revision: int) -> None:
         await switch.promote_all(inventory, replicas, bump_revision, results)
 
 
-async def promote_restored(context: OperatorContext, bump_revision: int, keep_leases: bool) -> None:
+async def promote_restored(context: OperatorContext, bump_revision: int | None, keep_leases: bool) -> None:
     """Each promotion is conditional on the entry that was listed, so one that has changed since then fails."""
     if context.session.keyspace or context.flags["all-keyspaces"]:
         raise CommandFailed("--restored cannot be combined with --keyspace or --all-keyspaces", EXIT_BAD_ARGUMENTS)
@@ -206,7 +207,8 @@ async def promote_restored(context: OperatorContext, bump_revision: int, keep_le
         await context.confirm(
             f"These keyspaces become active: {', '.join(chosen)}\n"
             f"- {'Leases are kept, so two clients may hold one lock.' if keep_leases else leases}\n"
-            f"- Each revision rises by {bump_revision} and all history is compacted, so watchers must list again.\n"
+            f"- Each revision rises {describe_rise(bump_revision)} and all history is compacted, "
+            "so watchers must list again.\n"
             "- If one has moved since the backup, two clusters will accept its writes. `replica retire` excludes it."
         )
 
@@ -214,7 +216,7 @@ async def promote_restored(context: OperatorContext, bump_revision: int, keep_le
         if is_dry_run:
             return Result.of(chosen[name], "retired")
         entry = chosen[name].entry
-        after = await recovery.force_promotion(inventory.open(entry), entry, bump_revision, keep_leases, host.now_ms())
+        after = await recovery.force_promotion(inventory.open(entry), entry, bump_revision, keep_leases, host)
         return Result.of(after, "promoted")
 
     async with _reporting(context, "Run the command again.", "No keyspace awaits promotion after a restore") as results:

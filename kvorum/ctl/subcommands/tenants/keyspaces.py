@@ -310,6 +310,12 @@ async def restore(context: OperatorContext) -> None:
             )
         warning = "The keys, leases and users of keyspace {name} ({keys} keys, {size}) will be replaced."
         if old.users.enabled and not file.users.enabled:
+            if not context.flags["disable-auth"]:
+                raise CommandFailed(
+                    "the keyspace has authentication, but the snapshot has none, so any client could read its keys",
+                    hint="Nothing was changed. To accept that, add --disable-auth, and enable it again afterwards. "
+                    "`kvorumctl revert` restores keys without changing the users.",
+                )
             warning += " Authentication will be DISABLED in it, as it is in the snapshot."
         revoked = file.original.settings.revoked_certificates if file.original is not None else ()
         if valid := [one.serial_number for one in revoked if one not in old.entry.settings.revoked_certificates]:

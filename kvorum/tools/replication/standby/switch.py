@@ -315,7 +315,9 @@ def promotable(target: Inventory) -> tuple[list[Description], list[Result]]:
     return chosen, others
 
 
-async def promote_all(target: Inventory, replicas: Sequence[Description], bump_revision: int, results: Results) -> None:
+async def promote_all(
+    target: Inventory, replicas: Sequence[Description], bump_revision: int | None, results: Results
+) -> None:
     """Activates by force the replicas that `promotable` has chosen, the default keyspace's last.
 
     A replica that has been running without its source's quota gets that quota first.
@@ -340,7 +342,7 @@ async def promote_all(target: Inventory, replicas: Sequence[Description], bump_r
             settings.CopyFrom(entry.settings)
             settings.quota_bytes = entry.progress.source_quota_bytes
             entry = await update_settings(client, entry, settings)
-        return Result.of(await recovery.force_promotion(client, entry, bump_revision, False, host.now_ms()), "promoted")
+        return Result.of(await recovery.force_promotion(client, entry, bump_revision, False, host), "promoted")
 
     steps = {copy.entry.name or DEFAULT: partial(promote, copy.entry) for copy in replicas}
     default = {DEFAULT: steps.pop(DEFAULT)} if DEFAULT in steps else {}

@@ -89,7 +89,9 @@ template:
       - {{- include "kvorum.step" (list . "restore") | nindent 8 }}
         args:
           - --data-dir=/var/lib/kvorum/data
-          - --bump-revision={{ int64 $bootstrap.bumpRevision }}
+          {{- with $bootstrap.bumpRevision }}
+          - --bump-revision={{ int64 . }}
+          {{- end }}
           {{- if eq $from "survivor" }}
           - --survivor
           {{- else if eq $from "snapshot" }}
@@ -98,6 +100,9 @@ template:
           - {{ printf "--export=--from=%s" .Values.backup.url | quote }}
           {{- with $bootstrap.time }}
           - {{ printf "--export=--to-time=%s" . | quote }}
+          {{- end }}
+          {{- if $bootstrap.allowIncomplete }}
+          - --allow-incomplete
           {{- end }}
           {{- if .Values.backup.keySecret }}
           - --export=--encryption-key-file=/keys/keys

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import re
 
 import pytest
 
@@ -12,6 +13,7 @@ from kvorum.ctl.subcommands.copying.mirror import Batch, KeyMapping, Mirror, Mir
 from loadtest.harness.launcher import wait_until
 from tests.clients.etcdctl import RunningCommand
 from tests.fakes import Terminal
+from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.ctl.side_by_side import ETCDCTL, KVORUMCTL, run
 from tests.servers import start_etcd, start_kvorum
 from tests.waiting import DEADLINE_S
@@ -174,8 +176,41 @@ def test_make_mirror_recopies_when_its_resume_revision_is_compacted(servers, cli
     source.delete("p/a")
     source.compact(source.put("p/c", "2").revision)
     mirror.put("other", "stays")
-    with RunningCommand(servers[0], *arguments, program=KVORUMCTL):
+    with RunningCommand(servers[0], *arguments, "--prune", program=KVORUMCTL):
         wait_until(lambda: keys(mirror) == {"p/b": "1", "p/c": "2", "other": "stays"}, "the new copy")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["--resume", "--resume --once", "--rev={revision}"])
+@pytest.mark.parametrize(("key", "reason"), [("own", "not in the source"), ("a", "changed in the mirror")])
+def test_mirror_that_missed_a_compaction_stops_instead_of_undoing_a_write(servers, clients, flags, key, reason):
+    source, mirror = clients
+    revision = source.put("a", "1").revision + 1
+    mirror_once(servers, "--resume")
+    mirror.put(key, "only here")
+    source.put("b", "missed")
+    source.compact(source.put("b", "2").revision)
+    result = ctl(servers[0], f"make-mirror {flags.format(revision=revision)} {servers[1].address}")
+    assert result.status == 1 and f'"{key}": {reason}' in result.errors
+    assert "add --prune" in result.errors and "To keep the keys" in result.errors
+    assert keys(mirror) == {"a": "1", key: "only here"}
+    if "--resume" in flags:
+        assert mirror.delete(re.search(r"delete the key (\S+)", result.errors)[1])
+    mirror_once(servers, "--resume" if "--resume" in flags else "")
+    assert keys(mirror) == {key: "only here", "a": "1", "b": "2"}
+
+
+@pytest.mark.slow
+def test_mirror_that_missed_only_puts_continues_after_a_compaction(servers, clients):
+    source, mirror = clients
+    source.put("a", "1")
+    mirror_once(servers, "--resume")
+    source.put("a", "2")
+    source.compact(source.put("b", "1").revision)
+    with RunningCommand(servers[0], "make-mirror", "--resume", servers[1].address, program=KVORUMCTL):
+        wait_until(lambda: keys(mirror) == {"a": "2", "b": "1"}, "the new copy")
+        source.delete("a")
+        wait_until(lambda: keys(mirror) == {"b": "1"}, "the deletion")
 
 
 def test_mirrored_lease_keeps_id_and_ttl_and_is_revoked_with_the_source(servers, clients):

@@ -11,7 +11,7 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import ChangeRequest
 from kvorum.tools.backup.export import moment_ms, older_data, replay_cluster
 from kvorum.tools.backup.interfaces import BackupError
-from kvorum.tools.backup.reader import Target
+from kvorum.tools.backup.reader import Omission, Target
 from kvorum.tools.backup.verify import verify
 from kvorum.tools.source.interfaces import ReplicationError
 from tests.kvorum.tools.backup.snapshots import opened
@@ -50,7 +50,8 @@ async def test_export_of_the_cluster_names_a_keyspace_without_a_base(clusters, t
     await asyncio.sleep(5)
     before_base = Target(time_ms=now_ms())
     for target in (Target(), Target(revision=world.records[""].revision)):
-        assert await world.export_cluster(target, tmp_path) == expected
+        names, warnings = await world.export_cluster(target, tmp_path)
+        assert (names, warnings) == expected and isinstance(warnings[0], Omission)
     monkeypatch.undo()
     await asyncio.sleep(5)
     await follow.stop()
@@ -69,7 +70,7 @@ async def test_export_of_the_cluster_warns_of_an_expired_keyspace(clusters, tmp_
     await asyncio.sleep(16)
     await follow.stop()
     names, (warning,) = await world.export_cluster(before, tmp_path)
-    assert names == ["b"] and "has expired" in warning
+    assert names == ["b"] and "has expired" in warning and isinstance(warning, Omission)
     assert await world.export_cluster(Target(time_ms=now_ms() - 8000), tmp_path) == (["b"], [])
 
 
@@ -122,9 +123,12 @@ async def test_export_has_nothing_newer_than_its_moment_and_names_what_is_older(
     assert (await world.export("a", Target(revision=revision), tmp_path)).committed_ms > role_ms
     with opened(tmp_path / "export.db") as file:
         assert [role.name for role in file.users.roles] == [b"later"]
-    async with replay_cluster(await world.backup(), Target(), tmp_path, pytest.fail) as moments:
+    warnings = []
+    async with replay_cluster(await world.backup(), Target(), tmp_path, warnings.append) as moments:
         at_ms = moment_ms(moments, Target())
         older = older_data(moments, True, at_ms)
+    (warning,) = warnings
+    assert isinstance(warning, Omission) and 'keyspace "b" lacks its writes since a gap' in warning
     assert [one.subject for one in older] == ["v2 keys and v2 users, if any", 'keyspace "b"']
     assert role_ms < at_ms <= now_ms() and all(one.as_of_ms < role_ms - 4000 for one in older)
 

@@ -31,7 +31,9 @@ def started(cluster, release=THIS_RELEASE, origin_id=0):
 
 
 def restored_from(source, cluster):
-    cluster.machine.default.store.database.pending[origin.ROW] = origin.successor(source.machine.cluster.read_origin())
+    cluster.machine.default.store.database.pending[origin.ROW] = origin.restored(
+        source.machine.cluster.read_origin(), None, None
+    )
     return started(cluster)
 
 

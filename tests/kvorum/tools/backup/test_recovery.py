@@ -157,8 +157,9 @@ def test_backup_is_ready_only_while_it_can_log_in(source):
     wait_until(lambda: get("/readyz") == (200, "ok\n"), "readiness", TIMEOUT_S)
     with source.server.client() as db:
         enable_auth(db, "secret")
-    wait_until(lambda: get("/readyz")[0] == 503, "the rejected login", TIMEOUT_S)
-    assert "user name is empty" in get("/readyz")[1]
+    # The closing of its watch is reported first.
+    wait_until(lambda: "user name is empty" in get("/readyz")[1], "the rejected login", TIMEOUT_S)
+    assert get("/readyz")[0] == 503
     assert "kvorum_backup_rejected_logins_total 0.0" not in get("/metrics")[1]
     run(source, "--user=root:secret auth disable")
     wait_until(lambda: get("/readyz")[0] == 200, "readiness", TIMEOUT_S)

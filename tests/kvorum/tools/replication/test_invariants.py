@@ -114,7 +114,7 @@ def clean_up_replica(operator, _origin, replica):
 
 def replace_in_an_import(operator, origin, replica):
     importer = operator._importer("a")
-    return importer._fill_or_delete(Description(entry=replica), None, ChangeRequest.FINISH_IMPORT, replaces=origin.id)
+    return importer._fill_or_delete(Description(entry=replica), None, ChangeRequest.FINISH_IMPORT, 0, origin.id)
 
 
 def delete_active_source(operator, origin, replica):
