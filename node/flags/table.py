@@ -6,6 +6,7 @@ Names, types and defaults match etcd's. The environment variable and configurati
 from enum import Enum
 from typing import Final, NamedTuple
 
+from kvorum.base.protocol.limits import DEFAULT_MAX_REQUEST_BYTES
 from kvorum.base.runtime.memory import FLAG_HELP
 from kvorum.node.flags.values import ValueKind
 
@@ -88,7 +89,7 @@ MEMBER: Final = (
     Flag("backend-batch-interval", D, "100ms", "Commit interval of etcd's bbolt backend.", NO_EFFECT),
     Flag("backend-batch-limit", INT, "10000", "Writes per commit of etcd's bbolt backend.", NO_EFFECT),
     Flag("max-txn-ops", U, "128", "Limit on the number of operations in one transaction."),
-    Flag("max-request-bytes", U, "1572864", "Size limit for one client request, in bytes."),
+    Flag("max-request-bytes", U, str(DEFAULT_MAX_REQUEST_BYTES), "Size limit for one client request, in bytes."),
     Flag("max-concurrent-streams", U32, "4294967295", "Limit on open streams per client connection; 0 is unlimited."),
     Flag("grpc-keepalive-min-time", D, "5s", "Shortest allowed interval between a client's keepalive pings."),
     Flag("grpc-keepalive-interval", D, "2h", "Idle time before a client gets a keepalive ping; 0 disables pings."),

@@ -28,6 +28,7 @@ from kvorum.base.durations import DIAL_PING_INTERVAL_MIN_S, PING_INTERVAL_MIN_S,
 from kvorum.base.net.ciphers import min_tls_version, openssl_ciphers
 from kvorum.base.net.origins import read_hosts, read_origins
 from kvorum.base.net.urls import parse_host_port
+from kvorum.base.protocol.limits import DEFAULT_MAX_REQUEST_BYTES
 from kvorum.base.quoting import quoted
 from kvorum.base.runtime import requirements
 from kvorum.base.runtime.exit import StartFailed, exit_by_signal
@@ -133,7 +134,11 @@ FLAGS: Final = (
     ),
     duration("shed-after", "Close client connections after this long without reaching any member; 0 disables.", 4),
     duration("max-connection-age", "Close a client's gRPC connection gracefully at this age, +/-10%; 0 disables."),
-    number("max-send-bytes", "Maximum size of a forwarded request, excluding 512 KiB of gRPC overhead.", 1572864),
+    number(
+        "max-send-bytes",
+        "Maximum size of a forwarded request, excluding 512 KiB of gRPC overhead.",
+        DEFAULT_MAX_REQUEST_BYTES,
+    ),
     number("max-recv-bytes", "Maximum size of a response from a member.", DEFAULT_RECV_BYTES),
     Flag("max-concurrent-streams", UINT32, UNLIMITED_STREAMS, "Maximum concurrent streams per client connection."),
     switch("experimental-serializable-ordering", "Keep revisions of serializable reads monotonic across members."),

@@ -118,7 +118,7 @@ def test_member_and_proxy_export_certificate_expiry(member: tuple[Service, int],
     ((file, expiry_s),) = expiry_samples(f"http://127.0.0.1:{member[1]}/metrics").items()
     assert expiry_s > Path(file).stat().st_mtime
     with Port() as port:
-        flags = (f"--listen-addr=127.0.0.1:{port.number}", f"--endpoints=http://127.0.0.1:{member[1]}")
+        flags = (f"--listen-addr=127.0.0.1:{port.number}", f"--endpoints=127.0.0.1:{member[1]}")
         command = [*KVORUM, "grpc-proxy", "start", *flags, f"--cacert={file}"]
         with contextlib.closing(Service(tmp_path, command)) as proxy:
             proxy.wait_for("started gRPC proxy")

@@ -115,7 +115,7 @@ async def test_headers_and_bodies_pass_and_the_connection_is_reused(rig):
     lines = (await head(reader)).split("\r\n")
     assert [line for line in lines if line and not line.startswith("via:")] == [
         *("put /v2/keys/a%2fb?x=1 http/1.1", "host: h", "authorization: basic x"),
-        *("x-forwarded-for: 10.0.0.1, 127.0.0.1", "content-length: 7"),
+        *("x-kvorum-v2-proxy: true", "x-forwarded-for: 10.0.0.1, 127.0.0.1", "content-length: 7"),
     ]
     assert await reader.readexactly(7) == b"value=1"
     writer.write(b"HTTP/1.1 201 Created\r\nX-Etcd-Index: 7\r\nKeep-Alive: 1\r\nContent-Length: 2\r\n\r\nok")

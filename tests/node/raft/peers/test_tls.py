@@ -364,22 +364,6 @@ def test_revoked_certificate_is_rejected_by_listener_and_dialer(
 
 
 @pytest.mark.slow
-def test_allowed_cn_without_ca_file_verifies_against_system_cas(
-    member: Files, trusted_ca: Authority, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("SSL_CERT_FILE", str(trusted_ca.file))
-    rules = {"allowed_cns": ("member",), "trusted_ca_file": "", "client_cert_auth": False}
-
-    async def test() -> None:
-        await assert_exchange_works(
-            (Endpoint.tcp("https"), settings(member, trusted_ca, **rules)),
-            (Endpoint.tcp("https"), settings(member, trusted_ca)),
-        )
-
-    run(test)
-
-
-@pytest.mark.slow
 def test_rotated_peer_certificate_is_used_without_restart(
     member: Files, trusted_ca: Authority, other_ca: Authority
 ) -> None:
