@@ -66,7 +66,6 @@ proxy:
 
 backup:
   url: "" # enables the continuous backup: s3://BUCKET/PREFIX, or a directory below /backup
-  allowIncomplete: false # backup: restore although it lacks a keyspace or its newest writes
   claim: "" # an existing PersistentVolumeClaim, mounted at /backup
   envSecret: "" # a Secret with the AWS_… variables
   keySecret: "" # a Secret whose entry `keys` encrypts the backup
@@ -93,6 +92,7 @@ bootstrap:
   # none:     the members' volumes.
   from: empty
   time: "" # backup: the moment to restore, the newest by default
+  allowIncomplete: false # backup: restore although it lacks a keyspace or its newest writes
   claim: "" # snapshot: NAME-snapshots by default
   file: "" # snapshot: the path within the claim, the newest scheduled snapshot by default
   survivor: 0 # survivor: the number of its pod

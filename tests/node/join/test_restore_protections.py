@@ -58,8 +58,9 @@ def revoking(tmp_path_factory):
         before = exported_revocation_count(backup, directory)
         run(source, "certificate revoke --name=thief-1", "--keyspace=shop certificate revoke --name=thief-2")
         run(source, *(f"certificate revoke {directory}/{name}/{name}.pem" for name in ("thief-3", "thief-4")))
+        run(source, "keyspace released add thief-5")
         expected = revocations_of(source)
-        wait_for(lambda: exported_revocation_count(backup, directory) >= before + len(expected))
+        wait_for(lambda: exported_revocation_count(backup, directory) >= before + len(expected) + 1)
     return backup, revision, expected
 
 
@@ -69,7 +70,8 @@ def test_restore_to_an_earlier_moment_adds_the_later_revocations(tmp_path, revok
         result = restore(cluster, f"--from={backup} --to-revision={revision} --yes")
         assert cluster.client.get("k").value == b"before"
         assert revocations_of(cluster.members[0]) == expected and len(expected) == 5
-        assert [outcome["error"] for outcome in result["revocations"]] == [""] * 5
+        assert [outcome["error"] for outcome in result["revocations"]] == [""] * 6
+        assert "thief-5" in cluster.ctl("keyspace released list")
         assert restore(cluster, f"--from={backup} --to-revision={revision} --yes")["revocations"] == []
 
 

@@ -23,7 +23,12 @@ from kvorum.base.times import format_time
 from kvorum.client import api
 from kvorum.ctl.session import create_client
 from kvorum.ctl.subcommands.cluster.init import MIN_TIMEOUT_S, TEMPORARY
-from kvorum.ctl.subcommands.cluster.restore_revocations import Outcome, revoke_in_cluster, revoke_in_keyspace
+from kvorum.ctl.subcommands.cluster.restore_revocations import (
+    Outcome,
+    release_names,
+    revoke_in_cluster,
+    revoke_in_keyspace,
+)
 from kvorum.ctl.subcommands.cluster.restore_source import Contents, Snapshot, open_source
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, log, operator_command
 from kvorum.ctl.tls_hints import tls_hint
@@ -133,15 +138,16 @@ async def restore(context: OperatorContext) -> None:
         if is_new:
             await _warn_of_wrong_clock(context, plan)
         named = await _restored_keyspaces(context)
-        newest = {} if flags["replica"] else await source.later_revocations(named)
+        newest = {} if flags["replica"] else await source.later_states(named)
     # Named keyspaces get their revocations before they serve. The default one accepts them only while it is active.
     revocations = []
     for entry in (entry for entry in named if entry.name in newest):
-        revocations += await revoke_in_keyspace(context, entry, newest[entry.name])
+        revocations += await revoke_in_keyspace(context, entry, newest[entry.name].entry.settings)
     activated = await _activate(context, is_confirmed=is_new)
     cluster = await OperatorClient(context.keyspaces.connection).peek()
     if "" in newest:
-        revocations += await revoke_in_cluster(context, newest[""])
+        revocations += await release_names(context, newest[""].released)
+        revocations += await revoke_in_cluster(context, newest[""].users.identities)
     _show(context, cluster, members, activated, revocations, is_new)
 
 

@@ -18,6 +18,8 @@ from kvorum.pb.operator_pb2 import (
     CatalogEntry,
     EditRevocationsRequest,
     Identities,
+    ReleasedName,
+    ReleasedNames,
     RevokedCertificate,
     RevokeRequest,
     Settings,
@@ -26,7 +28,7 @@ from kvorum.tools.backup.layout import keyspace_label
 from kvorum.tools.source.interfaces import ReplicationError, TransientError, with_retries
 from kvorum.tools.source.operator_client import OperatorClient
 
-type Lists = Identities | Settings
+type _Lists = Identities | Settings
 """Both have `revoked_certificates` and `revoked_names`."""
 
 type _Revoked = RevokedCertificate | str
@@ -47,7 +49,7 @@ class Outcome(NamedTuple):
         return f"{where} is VALID again: {self.error}" if self.error else f"Revoked {where} again"
 
 
-async def revoke_in_keyspace(context: OperatorContext, entry: CatalogEntry, newest: Lists) -> list[Outcome]:
+async def revoke_in_keyspace(context: OperatorContext, entry: CatalogEntry, newest: _Lists) -> list[Outcome]:
     """Adds to a named keyspace the revocations of `newest` that it lacks."""
 
     async def send(items: Sequence[_Revoked]) -> None:
@@ -62,7 +64,7 @@ async def revoke_in_keyspace(context: OperatorContext, entry: CatalogEntry, newe
     return await _add(entry.name, _missing(newest, entry.settings, context.host.now_ms() // 1000), send)
 
 
-async def revoke_in_cluster(context: OperatorContext, newest: Lists) -> list[Outcome]:
+async def revoke_in_cluster(context: OperatorContext, newest: _Lists) -> list[Outcome]:
     """Adds to the default keyspace the revocations of `newest` that it lacks."""
     connection, now_s = context.keyspaces.connection, context.host.now_ms() // 1000
     operator = OperatorClient(connection)
@@ -77,7 +79,22 @@ async def revoke_in_cluster(context: OperatorContext, newest: Lists) -> list[Out
     return await _add("", _missing(newest, current, now_s), send)
 
 
-def _missing(newest: Lists, current: Lists, now_s: int) -> list[_Revoked]:
+async def release_names(context: OperatorContext, newest: ReleasedNames) -> list[Outcome]:
+    """Adds the released names of `newest` that the cluster lacks. Proxies still serve one that a keyspace claims."""
+    operator = OperatorClient(context.keyspaces.connection)
+    current = {entry.name for entry in (await operator.released_names()).to_proto().names}
+    missing = [ReleasedName(name=one.name, keyspace=one.keyspace) for one in newest.names if one.name not in current]
+    error_text = ""
+    try:
+        await operator.edit_released_names(add=missing)
+    except TransientError:
+        raise
+    except ReplicationError as error:
+        error_text = str(error)
+    return [Outcome("", f"the released name {quoted(entry.name)}", error_text) for entry in missing]
+
+
+def _missing(newest: _Lists, current: _Lists, now_s: int) -> list[_Revoked]:
     digests = {certificate.digest for certificate in current.revoked_certificates}
     certificates = [
         certificate

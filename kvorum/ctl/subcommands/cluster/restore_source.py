@@ -19,7 +19,6 @@ from kvorum.base.etcd_files.contents import CATALOG_BUCKET, CATALOG_ENTRY, V2_BU
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.times import format_time
-from kvorum.ctl.subcommands.cluster.restore_revocations import Lists
 from kvorum.ctl.subcommands.copying.backup import log_warnings, open_backup, target_of, write_interruptibly
 from kvorum.ctl.subcommands.copying.operator import log
 from kvorum.pb.backup_pb2 import Timeline
@@ -27,6 +26,7 @@ from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.backup.export import moment_ms, replay_cluster
 from kvorum.tools.backup.interfaces import Damage
 from kvorum.tools.backup.layout import keyspace_label
+from kvorum.tools.backup.moment import State
 from kvorum.tools.backup.reader import Backup, Moment, Omission, Target
 
 BACKUP_FLAGS: Final = ("to-time", "to-revision", "encryption-key-file", "allow-incomplete", "disable-auth")
@@ -93,7 +93,7 @@ class FileSource:
     async def open(self) -> AsyncIterator[Snapshot]:
         yield self._snapshot
 
-    async def later_revocations(self, _entries: Sequence[CatalogEntry]) -> dict[str, Lists]:
+    async def later_states(self, _entries: Sequence[CatalogEntry]) -> dict[str, State]:
         """A file has no record of what followed it."""
         return {}
 
@@ -145,28 +145,27 @@ class BackupSource:
                 hint="Nothing was changed. To accept that, add --disable-auth, and enable it again afterwards.",
             )
 
-    async def later_revocations(self, entries: Sequence[CatalogEntry]) -> dict[str, Lists]:
-        """Returns, by name, the backup's newest revocations of these keyspaces and the default one.
+    async def later_states(self, entries: Sequence[CatalogEntry]) -> dict[str, State]:
+        """Returns, by name, the backup's newest state of these keyspaces and the default one, with its revocations.
 
         It returns none if the newest moment was restored, which has them already. Raises BackupError.
         """
         if target_of(self._flags) == Target():
             return {}
         try:
-            return await self._read_revocations(entries)
+            return await self._read_states(entries)
         except Damage as error:
             await self._backup.trim(error)
             log_warnings([f"the backup is incomplete, so its last revocations may be missing: {error}"])
-            return await self._read_revocations(entries)
+            return await self._read_states(entries)
 
-    async def _read_revocations(self, entries: Sequence[CatalogEntry]) -> dict[str, Lists]:
+    async def _read_states(self, entries: Sequence[CatalogEntry]) -> dict[str, State]:
         found = (self._newest_timeline(entry.name, entry.lineage) for entry in (CatalogEntry(), *entries))
         timelines = [timeline for timeline in found if timeline is not None]
         with ProgressBar("reading revocations", 0) as progress:
             self._backup.on_read = progress.advance
             async with self._backup.replay_timelines(timelines, Target(), None) as moments:
-                states = {moment.timeline.name: moment.state for moment in moments}
-        return {name: state.entry.settings if name else state.users.identities for name, state in states.items()}
+                return {moment.timeline.name: moment.state for moment in moments}
 
 
 @asynccontextmanager
