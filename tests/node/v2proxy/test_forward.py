@@ -121,7 +121,7 @@ async def test_headers_and_bodies_pass_and_the_connection_is_reused(rig):
     writer.write(b"HTTP/1.1 201 Created\r\nX-Etcd-Index: 7\r\nKeep-Alive: 1\r\nContent-Length: 2\r\n\r\nok")
     lines = (await head(client)).split("\r\n")
     assert {line for line in lines if line and not line.startswith("date:")} == {
-        *("http/1.1 201 created", "x-etcd-index: 7", "content-length: 2")
+        *("http/1.1 201 created", "x-etcd-index: 7", "content-length: 2", "vary: origin")
     }
     assert await client.readexactly(2) == b"ok"
     await rig.send("GET /second")
