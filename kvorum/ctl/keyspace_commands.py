@@ -55,6 +55,12 @@ SEED: Final = (
     *SETTINGS,
 )
 FREEZE_TIMEOUT: Final = duration("freeze-timeout", "Abort if the final copy from a kvorum source takes longer.", 2)
+SORT: Final = text(
+    "sort",
+    "Order: name, size, quota (the share in use), or load (the members' time, measured for a second).",
+    "name",
+    values=("name", "size", "quota", "load"),
+)
 YES: Final = switch("yes", "Do not ask for confirmation.")
 DISABLE_AUTH: Final = switch("disable-auth", "Allow a restore to a time before authentication was enabled.")
 _SNAPSHOT_FILE_FLAGS: Final = (
@@ -106,7 +112,9 @@ KEYSPACE: Final = Command(
     "Manage named keyspaces, each with its own revisions, leases, users and quota.",
     commands=(
         _keyspace("create", "Create an empty keyspace.", "NAME", *SETTINGS, *TENANT_SETTINGS),
-        _keyspace("list", "List the keyspaces with their state and size.", "", formats=("simple", "json", "table")),
+        _keyspace(
+            "list", "List the keyspaces with their state and size.", "", SORT, formats=("simple", "json", "table")
+        ),
         _keyspace(
             "status", "Print a keyspace's state, size and settings; through a proxy, the caller's own.", "[NAME]"
         ),

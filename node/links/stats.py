@@ -206,7 +206,8 @@ _APPLY: Final = (
     gauge("kvorum_join_missing_members", "1 for each address in --join whose member is missing.", "peer_url"),
     gauge(
         "kvorum_keyspaces_in_condition",
-        "Keyspaces by condition: restored, retired, frozen, no_space, no_retention, replica_stopped or incomplete.",
+        "Keyspaces by condition: restored, retired, frozen, no_space, near_quota, no_retention, replica_stopped or "
+        "incomplete.",
         "condition",
     ),
     gauge("kvorum_keyspace_condition", "1 for the first ten keyspaces in each condition.", "keyspace", "condition"),

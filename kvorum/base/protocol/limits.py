@@ -30,3 +30,6 @@ V2_ANY_STATE_HEADER: Final = "X-Kvorum-Any-State"
 
 V2_PROXY_HEADER: Final = "X-Kvorum-V2-Proxy"
 """Tells a member that the connection's certificate is a v2 proxy's, and does not identify the request's client."""
+
+MAX_QUOTA_USE: Final = 0.8
+"""The status reports a cluster or keyspace that uses more than this share of its quota."""

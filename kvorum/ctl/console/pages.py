@@ -30,6 +30,7 @@ from kvorum.server.clients.merge import QUERY_TIMEOUT_S, merge
 from kvorum.server.console.clients import parse_query
 from kvorum.server.console.cluster import ClusterView, ReportDone, parse_report_response
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS
+from kvorum.server.console.keyspace_load import add_load
 from kvorum.server.console.keyspaces import keyspace_json
 from kvorum.server.json_api.call import respond_with_error
 from kvorum.server.status.facts import REPORT
@@ -135,9 +136,11 @@ class Pages:
 
     async def _keyspaces(self, request: Request) -> dict[str, Any]:
         after_id = int(request.query.get("after", ["0"])[0], 16)
-        catalog = await self._core.call(LIST, ListRequest(after_id=after_id, usage=True))
+        listing = ListRequest(after_id=after_id, usage=True)
+        catalog = await self._core.call(LIST, listing)
         rows = {one.entry.id: keyspace_json(one) | {"rejected": None} for one in catalog.keyspaces}
         page = {"at": time.monotonic(), "more": catalog.more, "keyspaces": list(rows.values())}
+        add_load(page, await self._query_members(LIST, listing))
         if limited := [one.entry.id for one in catalog.keyspaces if has_rate_limit(one.entry.settings)]:
             shares = ShareResponse()
             with suppress(EtcdError):  # Only the leader has these counts. Without one, they are reported as unknown.
@@ -147,21 +150,26 @@ class Pages:
         return page
 
     async def _clients(self, request: Request) -> dict[str, Any]:
-        query, listed = parse_query(request), await self._members()
+        query = parse_query(request)
         query.console.SetInParent()  # The members then omit this connection.
+        return merge(query, await self._query_members(LIST_CLIENTS, query))
+
+    async def _query_members(self, method: Any, request: Any) -> dict[str, Any]:
+        """Returns each member's response or error text. The error of the current member is raised."""
+        listed = await self._members()
 
         async def query_member(member: rpc.Member) -> tuple[str, Any]:
             name, is_current = f"{member.name} ({member.ID:x})", listed.header.member_id == member.ID
             urls = [self._core.current_endpoint] if is_current else member.clientURLs
             try:
-                return name, await self._call_member(urls, LIST_CLIENTS, query)
+                return name, await self._call_member(urls, method, request)
             except EtcdError as error:
                 if is_current:
                     raise
                 return name, error.message
 
         members = [member for member in listed.members[:MAX_URLS] if member.clientURLs]
-        return merge(query, dict(await asyncio.gather(*map(query_member, members))))
+        return dict(await asyncio.gather(*map(query_member, members)))
 
     async def _cluster(self, request: Request) -> orjson.Fragment:
         page = asyncio.Queue[bytes]()

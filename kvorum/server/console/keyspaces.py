@@ -20,13 +20,12 @@ def keyspace_json(keyspace: Description) -> dict[str, Any]:
         "alarms": sorted(
             {AlarmType.Name(alarm.alarm) for alarm in keyspace.alarms if alarm.alarm in AlarmType.values()}
         ),
-        **{name: getattr(keyspace, name) for name in ("keys", "used_bytes", "quota_bytes", "writes", "reads")},
+        **{name: getattr(keyspace, name) for name in ("keys", "used_bytes", "quota_bytes")},
         "weight": entry.settings.weight or 1,
         "limits": {name: getattr(entry.settings, name) for name in _LIMITS},
         "retention_seconds": entry.settings.retention_seconds,
         "retention_revisions": entry.settings.retention_revisions,
         "identities": [identity.value for identity in identities_of(entry.settings)],
-        "busy_seconds": keyspace.busy_seconds,
         "parked": keyspace.parked_requests,
         "rate_limited": 0,
     }

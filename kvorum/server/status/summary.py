@@ -11,6 +11,7 @@ from typing import Any, Final
 from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape
 from kvorum.base.protocol.cluster_settings import QUOTA
+from kvorum.base.protocol.limits import MAX_QUOTA_USE
 from kvorum.base.protocol.v2_exposure import Exposure
 from kvorum.errors import MEMBER_WAITING
 from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, reporting_workers, summarize_proxies
@@ -22,7 +23,6 @@ from kvorum.server.status.facts import Facts
 
 MAX_LAG_ENTRIES: Final = 1000
 """Members are not sampled at the same instant, so under load each seems to trail by some entries."""
-MAX_QUOTA_USE: Final = 0.8
 MAX_MEAN_FSYNC_S: Final = 0.1
 MIN_FSYNCS: Final = 100
 """The first fsyncs after a start create files, and say little about the disk."""
@@ -70,6 +70,11 @@ _CONDITIONS: Final = {
         "Find them with `kvorumctl keyspace list`, and run `kvorumctl keyspace update NAME --quota=SIZE`. "
         "Or the tenant deletes keys and compacts: below three quarters of the quota, the alarm is disarmed.",
     ),
+    "near_quota": (
+        f"above {MAX_QUOTA_USE:.0%} of the quota",
+        "`kvorumctl keyspace list --sort=quota` shows each one's use. Run `kvorumctl keyspace update NAME "
+        "--quota=SIZE`, or the tenant deletes keys and compacts.",
+    ),
     "no_retention": (
         "not compacted automatically, whatever the cluster's retention",
         "Unless its clients compact, as Kubernetes does, its history grows until writes fail. "
@@ -103,7 +108,7 @@ _V2_PROBLEMS: Final[dict[str, tuple[str, str, str]]] = {
 NOTICES: Final = frozenset(
     {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
     | {"proxy", "no_auth", "keyspaces_no_retention", "no_proxy", "proxy_reload", "client_certificate"}
-    | {"rotation", "backup_awaited", "v2_denied"}
+    | {"rotation", "backup_awaited", "v2_denied", "keyspaces_near_quota"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 

@@ -8,6 +8,7 @@ from heapq import nlargest
 from math import inf
 from typing import Final
 
+from kvorum.base.protocol.limits import MAX_QUOTA_USE
 from kvorum.base.protocol.restored import awaiting_promotion, has_unknown_cause, state_before_restore
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
 from kvorum.base.protocol.tombstones import is_tombstone
@@ -92,6 +93,11 @@ def _is_full(keyspace: NamedKeyspace) -> bool:
     return keyspace.alarms.any_active and bool(keyspace.alarms.active(AlarmType.NOSPACE))
 
 
+def _is_near_quota(keyspace: NamedKeyspace) -> bool:
+    is_near = 0 < MAX_QUOTA_USE * keyspace.quota_bytes < keyspace.used_bytes
+    return is_near and keyspace.replica.entry.state == CatalogEntry.ACTIVE and not _is_full(keyspace)
+
+
 def _conditions(keyspaces: Collection[NamedKeyspace]) -> dict[str, list[str]]:
     """The sorted names of the keyspaces that need an operator's attention, by condition."""
     entries = [keyspace.replica.entry for keyspace in keyspaces]
@@ -104,6 +110,7 @@ def _conditions(keyspaces: Collection[NamedKeyspace]) -> dict[str, list[str]]:
         "retired": [entry for entry in retired if entry.name not in explained],
         "frozen": [entry for entry in entries if entry.state == CatalogEntry.FROZEN],
         "no_space": [entry for entry in full if entry.state != CatalogEntry.RETIRED],
+        "near_quota": [keyspace.replica.entry for keyspace in filter(_is_near_quota, keyspaces)],
         "no_retention": filter(_lacks_retention, entries),
         "replica_stopped": [*filter(_is_failed_replica, inactive), *filter(_was_replica_before_restore, retired)],
         "incomplete": filter(_is_incomplete, inactive),

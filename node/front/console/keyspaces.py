@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from itertools import zip_longest
 
 import orjson
 
+from kvorum.base.protocol.methods import OPERATOR_LIST
 from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.exchange import JSON, Request
@@ -17,14 +19,18 @@ from kvorum.node.front.member import Member, http_caller, resolve_user
 from kvorum.node.links.requests import Op
 from kvorum.pb.operator_pb2 import Catalog, ListRequest, ShareRequest, ShareResponse
 from kvorum.server.console.files import NO_STORE, SECURITY_HEADERS
+from kvorum.server.console.keyspace_load import add_load
 from kvorum.server.console.keyspaces import keyspace_json
 from kvorum.server.json_api.call import respond_with_error
 
+QueryOthers = Callable[[str, ListRequest, type[Catalog], str, Callable[[dict[str, Catalog | str]], None]], None]
+"""`ConsoleService.query_others`, for the catalog."""
 
-def serve_keyspaces(member: Member, view: MemberView, request: Request) -> None:
+
+def serve_keyspaces(member: Member, view: MemberView, query_others: QueryOthers, request: Request) -> None:
     """Serves the page after the hexadecimal ID `after`. Apply requires the root role."""
     try:
-        body = ListRequest(after_id=int(request.query.get("after", ["0"])[0], 16), usage=True).SerializeToString()
+        listing = ListRequest(after_id=int(request.query.get("after", ["0"])[0], 16), usage=True)
     except ValueError:
         request.text(400, "after must be a keyspace ID\n")
         return
@@ -39,15 +45,19 @@ def serve_keyspaces(member: Member, view: MemberView, request: Request) -> None:
             counts = () if isinstance(shares, Status) else ShareResponse.FromString(shares).rejected_calls
             for keyspace_id, count in zip_longest(limited, counts):
                 rows[keyspace_id]["rate_limited"] = count
-            view.gather_states(send)
+            view.gather_states(on_states)
 
-        def send(states: States) -> None:
+        def on_states(states: States) -> None:
             rejected = Counter[str]()
             for state in states.values():
                 for (name,), count in state["metrics"].get("kvorum_keyspace_rejected_requests_total", ()):
                     rejected[name] += count
             for row in rows.values():
                 row["rejected"] = rejected[row["name"]]
+            query_others(OPERATOR_LIST, listing, Catalog, request.header(b"authorization") or "", send)
+
+        def send(others: dict[str, Catalog | str]) -> None:
+            add_load(page, {f"{member.member_id:x}": catalog, **others})
             request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps(page))
 
         if limited and member.leader:
@@ -58,6 +68,6 @@ def serve_keyspaces(member: Member, view: MemberView, request: Request) -> None:
 
     def list_as(user: bytes) -> None:
         call = CallbackCall(partial(on_catalog, user), lambda status: respond_with_error(request, *status))
-        member.calls.read(call, Op.KEYSPACE_LIST, body, user=user)
+        member.calls.read(call, Op.KEYSPACE_LIST, listing.SerializeToString(), user=user)
 
     resolve_user(member, http_caller(request), list_as)

@@ -10,6 +10,7 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 import orjson
+from google.protobuf.message import DecodeError, Message
 
 from kvorum.base.protocol.identities import strip_bearer
 from kvorum.base.runtime.side_thread import SideThread
@@ -39,6 +40,7 @@ from kvorum.node.front.member import (
 from kvorum.node.links.requests import INTERNAL_USER, Op
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
 from kvorum.pb.rpc_pb2 import MemberListResponse
+from kvorum.server.clients.merge import QUERY_TIMEOUT_S
 from kvorum.server.console.cluster import ClusterView, ReportDone
 from kvorum.server.json_api.call import respond_with_error
 
@@ -61,7 +63,7 @@ class ConsoleService:
             ClusterView(member.member_id, self.list_members, report, self, member.calls.now, call_later)
             for report in (partial(self._report, is_root=False), partial(self._report, is_root=True))
         ]
-        self.pages = Console(self._get_page, self.authorize, lambda request: serve_keyspaces(member, view, request))
+        self.pages = Console(self._get_page, self.authorize, partial(serve_keyspaces, member, view, self.query_others))
         self.unary: dict[str, UnaryHandler] = {
             REPORT: with_admission(member, self._on_report, learner_serves=lambda _message: True)
         }
@@ -94,6 +96,31 @@ class ConsoleService:
             on_done(None if isinstance(result, Status) else MemberListResponse.FromString(result).members)
 
         self._member.calls.read(CallbackCall(on_result), Op.MEMBER_LIST, b"", user=INTERNAL_USER)
+
+    def query_others[M: Message](
+        self, path: str, request: Message, response: type[M], token: str, on_done: Callable[[dict[str, M | str]], None]
+    ) -> None:
+        """Calls every other member. `on_done` gets each one's response or error text, by its name and ID."""
+        results: dict[str, M | str] = {}
+
+        def add(label: str, expected: int, result: bytes | Status) -> None:
+            try:
+                results[label] = result.message if isinstance(result, Status) else response.FromString(result)
+            except DecodeError:
+                results[label] = "its response is malformed"
+            if len(results) == expected:
+                on_done(results)
+
+        def on_members(members: Sequence[MemberMessage] | None) -> None:
+            others = [one for one in members or () if one.ID != self._member.member_id and one.clientURLs]
+            if not others:
+                on_done({} if members else {"list": "this member cannot list the others"})
+            for other in others:
+                done = CallbackCall(partial(add, f"{other.name} ({other.ID:x})", len(others))).respond
+                timeout_s = QUERY_TIMEOUT_S + 0.5
+                self.member_clients.call(other.clientURLs, path, request.SerializeToString(), token, timeout_s, done)
+
+        self.list_members(on_members)
 
     def _on_report(self, call: ServerCall, caller: Caller, message: bytes) -> None:
         try:

@@ -6,8 +6,9 @@ import asyncio
 import os
 import random
 import re
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
+from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,10 +19,11 @@ from kvorum.base.durations import format_duration
 from kvorum.base.etcd_files import checksum
 from kvorum.base.protocol.tombstones import bare_tombstone, is_tombstone
 from kvorum.base.quoting import quoted
-from kvorum.ctl.keyspace_commands import REMOVALS, SETTINGS, TENANT_SETTINGS
+from kvorum.ctl.keyspace_commands import REMOVALS, SETTINGS, SORT, TENANT_SETTINGS
 from kvorum.ctl.subcommands.copying import replica_all
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command, validate_name
 from kvorum.ctl.subcommands.copying.replica_shell import command_line
+from kvorum.ctl.subcommands.tenants.load import measure_load
 from kvorum.ctl.subcommands.tenants.own_status import read_own_status
 from kvorum.ctl.subcommands.tenants.proxies import move_check
 from kvorum.ctl.subcommands.tenants.released import report_released, warn_unless_released
@@ -45,6 +47,8 @@ EDIT_BACKOFF_S: Final = 0.02
 _Body = Callable[[OperatorContext], Coroutine[Any, Any, None]]
 
 _COLUMNS: Final = ("name", "state", "epoch", "revision", "keys", "size", "quota", "alarms", "id")
+_SHARE_COLUMNS: Final = {"quota": "quota_used", "load": "load"}
+"""The column that each of these orders adds."""
 
 
 def _name_argument(context: OperatorContext) -> str:
@@ -87,6 +91,8 @@ def _humanize(fields: dict[str, Any]) -> dict[str, Any]:
     if "auth_enabled" in fields:  # A tenant's own status has neither of these.
         readable["revoked_certificates"] = ", ".join(fields["revoked_certificates"]) or "none"
         readable["authentication"] = "enabled" if readable.pop("auth_enabled") else "disabled"
+    for name in fields.keys() & _SHARE_COLUMNS.values():
+        readable[name] = f"{fields[name]:.1%}"
     readable["alarms"] = " ".join(fields["alarms"]) or "none"
     return readable
 
@@ -146,12 +152,30 @@ async def create(context: OperatorContext) -> None:
 
 @operator_command
 async def list_(context: OperatorContext) -> None:
-    keyspaces = [_fields(context, keyspace) for keyspace in await with_shared_progress(context.keyspaces, None)]
+    order = context.flags["sort"]
+    if order not in SORT.values:
+        raise CommandFailed(f"--sort must be one of {', '.join(SORT.values)}", EXIT_BAD_ARGUMENTS)
+    listed = await with_shared_progress(context.keyspaces, None)
+    keyspaces = [_fields(context, keyspace) for keyspace in listed]
+    columns: tuple[str, ...] = _COLUMNS
+    if order == "size":
+        keyspaces.sort(key=itemgetter("used_bytes"), reverse=True)
+    elif order != "name":
+        column = _SHARE_COLUMNS[order]
+        shares = await measure_load(context) if order == "load" else _quota_shares(listed)
+        for keyspace, fields in zip(listed, keyspaces, strict=True):
+            fields[column] = shares.get(keyspace.entry.id, 0.0)
+        keyspaces.sort(key=itemgetter(column), reverse=True)
+        columns = (*columns, column)
     if context.session.format == "json":
         context.show("", {"keyspaces": keyspaces})
         return
-    rows = [[str(readable[column]) for column in _COLUMNS] for readable in map(_humanize, keyspaces)]
-    context.session.show(None, lambda: "".join(", ".join(row) + "\n" for row in rows), table=(_COLUMNS, rows))
+    rows = [[str(readable[column]) for column in columns] for readable in map(_humanize, keyspaces)]
+    context.session.show(None, lambda: "".join(", ".join(row) + "\n" for row in rows), table=(columns, rows))
+
+
+def _quota_shares(keyspaces: Iterable[Description]) -> dict[int, float]:
+    return {one.entry.id: one.used_bytes / one.quota_bytes for one in keyspaces if one.quota_bytes}
 
 
 @operator_command

@@ -12,9 +12,12 @@ const MAX_ROWS = 200;
 
 const THROTTLING = { parked: "parked", rejected: "rejected by this member", rate_limited: "over a rate limit" };
 
+const quotaShare = (one) => (one.quota_bytes ? one.used_bytes / one.quota_bytes : 0);
+
 const ORDERS = {
   name: (one, other) => one.name.localeCompare(other.name, "en", { numeric: true }),
   size: (one, other) => other.used_bytes - one.used_bytes,
+  quota: (one, other) => quotaShare(other) - quotaShare(one),
   rate: (one, other) => other.writeRate + other.readRate - one.writeRate - one.readRate,
   time: (one, other) => other.busy - one.busy,
   throttling: (one, other) => other.throttled - one.throttled,
@@ -39,7 +42,7 @@ export async function open(main, signal) {
     const busy = [...keyspaces.values()].reduce((sum, one) => sum + one.busy, 0);
     const list = table(["Name", "State", "Size", "Quota", "Limits", "Retention", "Keys", "Revision", "Writes/s", "Reads/s", "Share of time", "Throttled/s"], shown.map((one) => row(one, busy)));
     list.classList.replace("narrow", "dense");
-    fill(place, list, h("p", { className: "empty" }, `Showing ${count(shown.length)} of ${count(keyspaces.size)}. Reads, time and parked requests are those of this member. A share is of the time spent on all named keyspaces, which is ${percent(busy)} of this member's. Select a name to switch into the keyspace.`, api.local && " Throttled/s omits the requests that a member rejects when it is busy."));
+    fill(place, list, h("p", { className: "empty" }, `Showing ${count(shown.length)} of ${count(keyspaces.size)}. Reads and time are summed over all members${omitted(keyspaces.missing)}; parked requests are those of this member. A share is of the time spent on all named keyspaces, which is ${percent(busy)} of one core. Select a name to switch into the keyspace.`, api.local && " Throttled/s omits the requests that a member rejects when it is busy."));
   }
 
   while (!signal.aborted) {
@@ -57,23 +60,30 @@ export async function open(main, signal) {
   }
 }
 
-/** All keyspaces by ID, with their rates since `before`. */
+/** All keyspaces by ID, with their rates since `before`. Its `missing` has the errors of the members that did not respond. */
 async function load(before, signal) {
   const all = new Map();
   let page = { more: true, keyspaces: [{ id: "0" }] };
   while (page.more) {
     page = await api.get(`keyspaces?after=${page.keyspaces.at(-1).id}`, signal);
+    all.missing = { ...all.missing, ...page.missing };
     for (const one of page.keyspaces) {
       const old = before?.get(one.id);
       // A restart resets the counters.
-      const rateOf = (name) => (old && old[name] !== null && one[name] >= old[name] ? (one[name] - old[name]) / (page.at - old.at) : null);
+      const rateBetween = (first, last) => (first != null && last >= first ? (last - first) / (page.at - old.at) : null);
+      const rateOf = (name) => rateBetween(old?.[name], one[name]);
+      const ratesOf = (name) => Object.entries(one.load).map(([member, counters]) => rateBetween(old?.load[member]?.[name], counters[name])).filter((value) => value !== null);
+      const sumOf = (name) => ratesOf(name).reduce((sum, value) => sum + value, null);
+      const writeRates = ratesOf("writes"); // every member executes each write
       const throttling = Object.keys(THROTTLING).map((name) => [name, rateOf(name)]).filter(([, value]) => value);
       const throttled = throttling.reduce((sum, [, value]) => sum + value, 0);
-      all.set(one.id, { ...one, at: page.at, writeRate: rateOf("writes"), readRate: rateOf("reads"), busy: rateOf("busy_seconds"), throttling, throttled });
+      all.set(one.id, { ...one, at: page.at, writeRate: writeRates.length ? Math.max(...writeRates) : null, readRate: sumOf("reads"), busy: sumOf("busy_seconds"), throttling, throttled });
     }
   }
   return all;
 }
+
+const omitted = (missing) => Object.entries(missing).map(([member, error]) => `, except ${member}: ${error}`).join("");
 
 const percent = (part) => `${(100 * part).toFixed(part > 0 && part < 0.1 ? 1 : 0)} %`;
 
