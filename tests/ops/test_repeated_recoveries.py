@@ -11,9 +11,9 @@ from loadtest.harness.launcher import Kind, Server
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.utl.commands import restore, save
 from tests.node.join.machines import machines
-from tests.node.join.test_restore import INIT, launch
-from tests.ops.test_revision_bumps import set_v2_key
+from tests.node.join.restoring import INIT, launch
 from tests.quorum_loss import force_new_cluster
+from tests.revision_bumps import set_v2_key
 from tests.seeds import rounds, seed
 from tests.servers import COMMON_FLAGS
 

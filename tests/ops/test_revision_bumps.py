@@ -1,15 +1,10 @@
 """By default, no recovery uses a lost write's revision again, so a watch that resumes learns of the loss."""
 
-import json
 import subprocess
-import time
 from contextlib import closing
-from urllib.request import Request, urlopen
 
 import pytest
 
-from kvorum import Compacted
-from kvorum.base.protocol.bumps import clock_revision
 from kvorum.node.flags import parse
 from loadtest.harness.cluster import Cluster, call_json
 from loadtest.harness.launcher import Kind, Server
@@ -17,16 +12,11 @@ from tests.commands import kvorumctl_command, output, run
 from tests.keyspaces import create_keyspace
 from tests.kvorum.utl.commands import hash_kv, restore, save, tool
 from tests.quorum_loss import force_new_cluster, lose_two_writes
+from tests.revision_bumps import BUMP, SAVED, check_bumped, is_from_clock, set_v2_key
 from tests.servers import COMMON_FLAGS, start_kvorum, start_kvorum_cluster
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
-
-BUMP = 1_000_000_000
-SAVED = 2
-"""The revision of the data that is recovered."""
-SEEN = 4
-"""The revision of the last lost write, which a watcher has seen."""
 
 
 @pytest.fixture(scope="module")
@@ -36,20 +26,6 @@ def sources(tmp_path_factory):
         file = save(member.address, tmp_path_factory.mktemp("bumps") / "saved.db")
         member.stop()
         yield {"snapshot": file, "data directory": member.data_dir, "store": member.data_dir / "member" / "db"}
-
-
-def is_from_clock(revision):
-    now_ms = time.time_ns() // 1_000_000
-    return clock_revision(now_ms - 600_000) < revision <= clock_revision(now_ms)
-
-
-def check_bumped(db, bump=None):
-    """Without a bump, the watch would skip the first two of these writes. None stands for the clock's value."""
-    assert db.get("kept").value == b"1"
-    revisions = [db.put("new", "1").revision for _ in range(3)]
-    assert is_from_clock(revisions[0]) if bump is None else revisions[0] == SAVED + bump + 1
-    with pytest.raises(Compacted), db.watch("new", after=SEEN) as changes:
-        changes.next(DEADLINE_S)
 
 
 def check_unchanged(db):
@@ -332,10 +308,3 @@ def test_forced_new_cluster_raises_the_v2_index_and_leaves_named_keyspaces_to_th
         for keyspace in (None, "shop"):
             with survivor.client(keyspace=keyspace) as db:
                 check_bumped(db)
-
-
-def set_v2_key(member):
-    """Returns the index of the write."""
-    request = Request(f"http://{member.address}/v2/keys/key?value=1", method="PUT")
-    with urlopen(request, timeout=DEADLINE_S) as response:
-        return json.load(response)["node"]["modifiedIndex"]

@@ -9,8 +9,8 @@ from loadtest.harness.cluster import Cluster, call_json
 from loadtest.harness.launcher import Kind, Server
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.utl.commands import hash_kv, restore, save
-from tests.ops.test_revision_bumps import BUMP, check_bumped
 from tests.quorum_loss import force_new_cluster, lose_two_writes
+from tests.revision_bumps import BUMP, check_bumped
 from tests.servers import COMMON_FLAGS, start_in_process, start_kvorum_cluster
 from tests.upgrade.releases import LAST_RELEASE, OLDEST_ROLLING, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S, wait_until

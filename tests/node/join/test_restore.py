@@ -15,32 +15,17 @@ from kvorum.node.join.files import JoinFiles
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest, UploadRequest
 from kvorum.pb.operator_pb2 import DescribeRequest
 from kvorum.tools.source.operator_client import DESCRIBE
-from tests import commands
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.tools.backup.live import following, wait_for_revision
 from tests.kvorum.utl.commands import fill, hash_kv, save, token, write_with_users
 from tests.node.flags.parsing import config
 from tests.node.join.machines import flags_of, machines
+from tests.node.join.restoring import INIT, launch, restore
 from tests.servers import start_etcd, start_in_process, start_kvorum
 from tests.waiting import DEADLINE_S, wait_for
 
 INSTALLED = {"enable-auth": "true", "initial-retention": "8h"}
 """The installer's defaults."""
-
-INIT = f"cluster init --wait={DEADLINE_S:.0f}s"
-NO_CLUSTER = "run `kvorumctl cluster init`"
-
-
-def launch(cluster):
-    for member in cluster.members:
-        member.launch()
-    for member in cluster.members:
-        member.wait_until_waiting(NO_CLUSTER)
-
-
-def restore(cluster, flags, status=0):
-    result = commands.run(cluster.command(f"{INIT} -w json {flags}", cluster.members[0]), status)
-    return result.stderr if status else json.loads(result.stdout)
 
 
 @pytest.fixture

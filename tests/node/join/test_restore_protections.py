@@ -9,7 +9,7 @@ from tests import commands
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.tools.backup.live import following, offline, timelines, wait_for_revision
 from tests.node.join.machines import machines
-from tests.node.join.test_restore import INIT, launch, restore
+from tests.node.join.restoring import INIT, launch, restore
 from tests.servers import start_in_process
 from tests.waiting import wait_for
 
