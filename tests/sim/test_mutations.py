@@ -46,6 +46,7 @@ from kvorum.node.raft.writer import LogWriter
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.keyspaces.cluster import Cluster as ProxyCluster
 from kvorum.proxy.keyspaces.service import KeyspaceService
+from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.watch import spec
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.upstream_stream import UpstreamWatchStream
@@ -520,7 +521,13 @@ def sends_calls_before_reading_revocations(patch: Patch) -> None:
     patch.setattr(ProxyCluster, "may_send", lambda self, is_write: True)
 
 
+def serves_released_name(patch: Patch) -> None:
+    patch.setattr(Tenants, "is_released", lambda self, user, common_name: False)
+
+
 def moves_open_connection_to_default_keyspace(patch: Patch) -> None:
+    """The release of its name would deny the connection too."""
+    serves_released_name(patch)
     patch.setattr(Callers, "_confirm", lambda self, peer, authority, old: old)
 
 
@@ -536,6 +543,7 @@ PLANTED_FOR_PROXIES = [
     (does_not_retain_large_revision, "lacks its prev_kv", 301),
     (ignores_revocations_of_joined_cluster, "although the client is cut off", 13),
     (sends_calls_before_reading_revocations, "although the client is cut off", 1),
+    (serves_released_name, GUEST, 1),
     (moves_open_connection_to_default_keyspace, GUEST, 1),
     (ignores_lost_permissions, "after it had lost the permission", 48),
 ]

@@ -31,7 +31,7 @@ def test_every_example_parses_and_appears_in_its_commands_help():
 
 @pytest.mark.parametrize("group", OWN_GROUPS, ids=lambda group: group.name)
 def test_own_group_has_examples_and_rejects_an_unknown_subcommand(group, capsys):
-    assert [child.name for child in group.commands if not child.example] == []
+    assert [child.name for child in group.commands if not examples((ROOT, group, child))] == []
     assert run(ROOT, [group.name, "frobnicate"]) == 1
     out, error = capsys.readouterr()
     assert not out and all(f"\t{child.name}\n" in error for child in group.commands)

@@ -153,10 +153,9 @@ class Faults:
             await self._site.operator.revoke(revoked, client.keyspace)
 
     async def _delete_keyspace(self) -> None:
-        """A new connection of the guest would rightly reach the default keyspace, so it keeps the one that it has."""
+        """The guest's name is released, so its new connections are denied too."""
         guest = self._site.guest
         await until(lambda: guest.is_assigned)
-        guest.loop.host.may_connect = False
         self._count("keyspace is deleted")
         with self._cutting_off(guest):
             await self._site.operator.delete(guest.keyspace)

@@ -214,12 +214,11 @@ def operator_command(body: Callable[[OperatorContext], Coroutine[Any, Any, None]
             task.result()
 
     def command(invocation: Invocation) -> None:
-        group, expected_arguments = invocation.path[-2].name, invocation.command.arguments
+        group, expected_arguments = invocation.path[1].name, invocation.command.arguments
         max_count = len(expected_arguments.split())
         if not max_count - expected_arguments.count("[") <= len(invocation.flags.arguments) <= max_count:
-            raise CommandFailed(
-                f"{group} {invocation.command.name} takes {expected_arguments or 'no arguments'}", EXIT_BAD_ARGUMENTS
-            )
+            name = " ".join(part.name for part in invocation.path[1:])
+            raise CommandFailed(f"{name} takes {expected_arguments or 'no arguments'}", EXIT_BAD_ARGUMENTS)
         if group == "keyspace" and invocation.flags.arguments[:1] != [invocation.flags["keyspace"]]:
             reject_keyspace(invocation.flags, "the keyspace commands select by their arguments", is_harmless=True)
         session = Session(invocation)

@@ -10,7 +10,6 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol.released_names import FULL_LIST, MAX_RELEASED, ReleasedList
 from kvorum.base.quoting import quoted
 from kvorum.base.tenancy.tenant_settings import common_names_error
-from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command
 from kvorum.pb.operator_pb2 import ReleasedName
 from kvorum.tools.source.operator_client import OperatorClient
@@ -23,7 +22,6 @@ def _cluster(context: OperatorContext) -> OperatorClient:
 
 
 def _name_argument(context: OperatorContext) -> str:
-    reject_keyspace(context.flags, "released names belong to the cluster", is_harmless=True)
     name = context.flags.arguments[0]
     if error := common_names_error([name]):
         raise CommandFailed(error, EXIT_BAD_ARGUMENTS)
@@ -37,7 +35,6 @@ def _warn_if_full(context: OperatorContext, released: ReleasedList) -> None:
 
 @operator_command
 async def list_(context: OperatorContext) -> None:
-    reject_keyspace(context.flags, "released names belong to the cluster", is_harmless=True)
     entries = [copy.entry for copy in (await context.keyspaces.catalog()).keyspaces]
     owners = {name: entry.name for entry in entries for name in entry.settings.common_names}
     released = await _cluster(context).released_names()
