@@ -1,10 +1,13 @@
 """`cluster init --from` a continuous backup lowers no protection, and leaves out no data, without consent."""
 
 import json
+import shutil
 from contextlib import contextmanager
+from unittest.mock import Mock
 
 import pytest
 
+from kvorum.base.cli.commands import CommandFailed
 from tests import commands
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.tools.backup.live import following, offline, timelines, wait_for_revision
@@ -161,3 +164,20 @@ def test_prompt_lists_what_a_damaged_backup_lacks(tmp_path, damaged):
 def test_export_reports_what_a_damaged_backup_lacks(tmp_path, damaged):
     (omission,) = offline(f"export --from={damaged} {tmp_path}/export.db -w json")["omissions"]
     assert "later writes may be missing" in omission
+
+
+def test_repeated_restore_adds_the_revocations_although_the_backup_follows_the_new_cluster(
+    tmp_path, revoking, monkeypatch
+):
+    original, revision, expected = revoking
+    backup = shutil.copytree(original, tmp_path / "backup")
+    flags = f"--from={backup} --to-revision={revision} --yes"
+    with waiting_member(tmp_path) as cluster:
+        interruption = Mock(side_effect=CommandFailed("interrupted"))
+        monkeypatch.setattr("kvorum.ctl.subcommands.cluster.restore._restored_keyspaces", interruption)
+        assert "interrupted" in ctl(cluster.members[0], f"{INIT} {flags}").errors
+        with following(backup, f"--endpoints={cluster.addresses}"):
+            wait_for_revision(backup, cluster.client.put("k", "restored").revision)
+        restore(cluster, flags)
+        assert revocations_of(cluster.members[0]) == expected
+        assert "thief-5" in cluster.ctl("keyspace released list")

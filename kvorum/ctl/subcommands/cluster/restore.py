@@ -135,10 +135,11 @@ async def restore(context: OperatorContext) -> None:
         except ClusterRuns:
             pass  # `_require_source` checks whether this restore has created it
         members = await wait_for_members(context, source_id, wait_s)
+        cluster = await OperatorClient(context.keyspaces.connection).peek()
         if is_new:
-            await _warn_of_wrong_clock(context, plan)
+            _warn_of_wrong_clock(cluster.header.revision, plan)
         named = await _restored_keyspaces(context)
-        newest = {} if flags["replica"] else await source.later_states(named)
+        newest = {} if flags["replica"] else await source.later_states(named, cluster.origin.restore)
     # Named keyspaces get their revocations before they serve. The default one accepts them only while it is active.
     revocations = []
     for entry in (entry for entry in named if entry.name in newest):
@@ -151,8 +152,7 @@ async def restore(context: OperatorContext) -> None:
     _show(context, cluster, members, activated, revocations, is_new)
 
 
-async def _warn_of_wrong_clock(context: OperatorContext, plan: RestorePlan) -> None:
-    revision = (await OperatorClient(context.keyspaces.connection).peek()).header.revision
+def _warn_of_wrong_clock(revision: int, plan: RestorePlan) -> None:
     if plan.min_revision and revision >= plan.min_revision + DEFAULT_BUMP:
         log(f"Warning: {WRONG_CLOCK}, which shows {format_time(plan.record.unix_ms)}.")
 

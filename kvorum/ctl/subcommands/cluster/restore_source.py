@@ -22,7 +22,7 @@ from kvorum.base.times import format_time
 from kvorum.ctl.subcommands.copying.backup import log_warnings, open_backup, target_of, write_interruptibly
 from kvorum.ctl.subcommands.copying.operator import log
 from kvorum.pb.backup_pb2 import Timeline
-from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.operator_pb2 import CatalogEntry, RestoreRecord
 from kvorum.tools.backup.export import moment_ms, replay_cluster
 from kvorum.tools.backup.interfaces import Damage
 from kvorum.tools.backup.layout import keyspace_label
@@ -93,7 +93,7 @@ class FileSource:
     async def open(self) -> AsyncIterator[Snapshot]:
         yield self._snapshot
 
-    async def later_states(self, _entries: Sequence[CatalogEntry]) -> dict[str, State]:
+    async def later_states(self, _entries: Sequence[CatalogEntry], _record: RestoreRecord) -> dict[str, State]:
         """A file has no record of what followed it."""
         return {}
 
@@ -127,9 +127,12 @@ class BackupSource:
                     path.unlink()
                 yield Snapshot(file, "the export", omissions)
 
-    def _newest_timeline(self, name: str, lineage: int) -> Timeline | None:
-        """A name may have been used again for another keyspace, which has another lineage."""
-        timelines = reversed(self._backup.timelines(name))
+    def _newest_timeline(self, name: str, lineage: int, record: RestoreRecord | None = None) -> Timeline | None:
+        """Returns the keyspace's last timeline, but none of the cluster that the restore with `record` has created.
+
+        A name may have been used again for another keyspace, which has another lineage.
+        """
+        timelines = (one for one in reversed(self._backup.timelines(name)) if one.origin.restore != record)
         return next((timeline for timeline in timelines if not name or timeline.lineage == lineage), None)
 
     def _require_same_auth(self, moments: Sequence[Moment]) -> None:
@@ -145,22 +148,23 @@ class BackupSource:
                 hint="Nothing was changed. To accept that, add --disable-auth, and enable it again afterwards.",
             )
 
-    async def later_states(self, entries: Sequence[CatalogEntry]) -> dict[str, State]:
+    async def later_states(self, entries: Sequence[CatalogEntry], record: RestoreRecord) -> dict[str, State]:
         """Returns, by name, the backup's newest state of these keyspaces and the default one, with its revocations.
 
-        It returns none if the newest moment was restored, which has them already. Raises BackupError.
+        `record` identifies the restored cluster, which lacks them, and which a running backup may be following already.
+        It returns none if the newest moment was restored, which has them. Raises BackupError.
         """
         if target_of(self._flags) == Target():
             return {}
         try:
-            return await self._read_states(entries)
+            return await self._read_states(entries, record)
         except Damage as error:
             await self._backup.trim(error)
             log_warnings([f"the backup is incomplete, so its last revocations may be missing: {error}"])
-            return await self._read_states(entries)
+            return await self._read_states(entries, record)
 
-    async def _read_states(self, entries: Sequence[CatalogEntry]) -> dict[str, State]:
-        found = (self._newest_timeline(entry.name, entry.lineage) for entry in (CatalogEntry(), *entries))
+    async def _read_states(self, entries: Sequence[CatalogEntry], record: RestoreRecord) -> dict[str, State]:
+        found = (self._newest_timeline(entry.name, entry.lineage, record) for entry in (CatalogEntry(), *entries))
         timelines = [timeline for timeline in found if timeline is not None]
         with ProgressBar("reading revocations", 0) as progress:
             self._backup.on_read = progress.advance
