@@ -15,7 +15,7 @@ from kvorum.base.protocol import methods
 from kvorum.base.telemetry.series import MetricValues, add_metric_values
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.wire.admission.pool import MemoryPool
-from kvorum.node.capabilities import ENABLES_AUTH, REVISION_RAISE, THIS_RELEASE
+from kvorum.node.capabilities import ENABLES_AUTH, THIS_RELEASE
 from kvorum.node.flags.gates import PRIORITY_REQUEST
 from kvorum.node.front.auth.enabler import AuthEnabler
 from kvorum.node.front.auth.passwords import PasswordQueue
@@ -54,7 +54,6 @@ from kvorum.node.links.frames import (
 )
 from kvorum.node.links.link import Streams
 from kvorum.node.links.state import StateQueries, States, state_response
-from kvorum.node.membership import Membership
 from kvorum.node.processes.child import ChildContext
 from kvorum.node.slow_log import SlowLog
 from kvorum.pb.internal_pb2 import MembershipState, Publish
@@ -274,14 +273,11 @@ class Front:
         if self.child.index == 0:  # Start scripts written for etcd 3.4 and earlier wait for this line.
             version = self.member.cluster_version.rpartition(".")[0]
             self.runtime.logger.info("enabled capabilities for version", cluster_version=version)
-        runtime = self.runtime
+        wait_s = self.child.config.election_timeout_s
         self._start_step = RevisionRaise(
-            self.member.calls, runtime.unix_ns, self._lacks_revision_raise, runtime.logger, self._store_retention
+            self.member.calls, self.runtime, lambda: self._members, wait_s, self._store_retention
         )
         self._start_step.advance()
-
-    def _lacks_revision_raise(self) -> bool:
-        return bool(Membership.restore(self._members).lacking(REVISION_RAISE))
 
     def _store_retention(self) -> None:
         retention_s = self.child.config.initial_retention_s

@@ -160,17 +160,20 @@ class EtcdImport:
         """Imports the named keyspaces, which stay retired until a promotion raises their revisions.
 
         That adds at least the default bump to a revision above the clock, so they get only the rest of a larger one.
+        With a clock they rise here too. Releases before 0.37.0 do that: their members must get the same store, and
+        their `cluster init --from` adds only 1 in its promotion.
         """
-        excess = max(0, (bump_revision or 0) - DEFAULT_BUMP)
+        bump = bump_revision if self._clock else max(0, (bump_revision or 0) - DEFAULT_BUMP)
         database = self._database
         database.require_format(KEYSPACES_FORMAT)
         database.pending[CREATED] = self._catalog[CATALOG_CREATED]
         for keyspace_id in listed_ids(self._catalog):
-            part = EtcdImport(KeyspaceBuckets(self._file, keyspace_id), PrefixedDatabase(database, keyspace_id))
+            buckets = KeyspaceBuckets(self._file, keyspace_id)
+            part = EtcdImport(buckets, PrefixedDatabase(database, keyspace_id), clock=self._clock)
             entry = part._catalog_entry()
             if entry.id != keyspace_id:
                 raise CorruptFile(f"keyspace {keyspace_id:x} has no catalog entry")
-            history_bytes = part._import(excess if awaiting_promotion([entry]) else 0)
+            history_bytes = part._import(bump if awaiting_promotion([entry]) else 0)
             part._database.commit(Position(Cursor(), part._revision, history_bytes))
             database.require_format(part._database.format)
             database.pending[keyspace_row(keyspace_id)] = LIVE
