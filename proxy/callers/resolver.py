@@ -25,7 +25,7 @@ from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.server_calls import ServerStream
-from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.grpc.tenant_input import Connection
 from kvorum.base.wire.peer import NO_PEER, Peer, Session
 from kvorum.errors import CERTIFICATE_REVOKED, ApiError, Code, Status
 from kvorum.proxy.namespaces.namespace import Namespace
@@ -260,7 +260,7 @@ class Callers:
     def is_assigned(self, peer: Peer, head: Head) -> bool:
         return head.authority in (peer.session.assignments or ())
 
-    def tenant_of(self, connection: ServerConnection) -> Hashable:
+    def tenant_of(self, connection: Connection) -> Hashable:
         """The tenant of a connection's last call, or else of its certificate; otherwise its common name."""
         peer = connection.peer
         if peer.caller is not None and (tenant := peer.caller.caller.tenant) is not None:

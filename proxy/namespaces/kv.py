@@ -4,7 +4,7 @@ A field from a later API version could carry a key, so callers parse with `calls
 """
 
 from kvorum.base.protocol.prefixes import strip_kvs
-from kvorum.pb.rpc_pb2 import RangeStreamResponse, TxnRequest
+from kvorum.pb.rpc_pb2 import RangeStreamResponse, RequestOp, TxnRequest
 from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
 from kvorum.proxy.namespaces.namespace import Namespace
 
@@ -36,19 +36,18 @@ def is_deeply_nested(request: TxnRequest, size_bytes: int) -> bool:
 
 
 def may_return_keys(request: TxnRequest) -> bool:
-    for branch in (request.success, request.failure):
-        for operation in branch:
-            match operation.WhichOneof("request"):
-                case "request_put":
-                    has_keys = operation.request_put.prev_kv
-                case "request_delete_range":
-                    has_keys = operation.request_delete_range.prev_kv
-                case "request_range":
-                    has_keys = not operation.request_range.count_only
-                case "request_txn":
-                    has_keys = may_return_keys(operation.request_txn)
-                case _:
-                    has_keys = False
-            if has_keys:
-                return True
-    return False
+    return any(map(operation_returns_keys, request.success)) or any(map(operation_returns_keys, request.failure))
+
+
+def operation_returns_keys(operation: RequestOp) -> bool:
+    match operation.WhichOneof("request"):
+        case "request_put":
+            return operation.request_put.prev_kv
+        case "request_delete_range":
+            return operation.request_delete_range.prev_kv
+        case "request_range":
+            return not operation.request_range.count_only
+        case "request_txn":
+            return may_return_keys(operation.request_txn)
+        case _:
+            return False

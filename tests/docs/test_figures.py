@@ -5,6 +5,7 @@ import ssl
 
 from kvorum.base.net import listeners
 from kvorum.base.protocol import identities, keyspaces, limits, usage
+from kvorum.base.protocol.released_names import MAX_RELEASED
 from kvorum.base.runtime import memory
 from kvorum.base.tenancy import tenant_settings
 from kvorum.base.upstream import upstream
@@ -36,6 +37,7 @@ from tests.docs.citations import ROOT
 UNITS = {"": 1, "s": 1, "bytes": 1, "characters": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 
 LIMITS = {
+    "cluster: released names": MAX_RELEASED,
     "request: size of a write, `--max-request-bytes`": int(FLAGS["max-request-bytes"].default),
     "request: entries in each list of a transaction, `--max-txn-ops`": int(FLAGS["max-txn-ops"].default),
     "request: headers": ServerLimits.header_list_bytes,

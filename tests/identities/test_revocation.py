@@ -118,7 +118,7 @@ def test_tenants_certificate_patterns_and_revocations_follow_a_move_and_a_restor
     site.ctl(f"certificate revoke {revoked.certificate}")
     proxy = site.start_proxy(members=[*east.members, *west.members])
     code, _, warning = site.run(f"keyspace move shop {other_cluster_flags(site, 'to', west)}")
-    assert code == 0 and "does not list the target cluster" in warning
+    assert code == 0 and "Warning" not in warning
     assert put(site.start_proxy("proxy1", west.members), by_name) == errors.CERTIFICATE_REVOKED
     for line in ("version", f"keyspace restore shop {site.directory}/shop.db --yes"):
         site.ctl(line, server=west.members[0])

@@ -74,6 +74,7 @@ class AcceptedProtocol(asyncio.Protocol):
                 accepted_at=self._accepted_at,
                 peer=peer_of(transport),
                 on_lost=server.remove,
+                tenants=server.tenant_input,
             )
         else:
             transport.abort()

@@ -72,7 +72,7 @@ class Server:
         self.on_denied: Callable[[Peer, Status], None] = lambda _peer, _status: None
         self.http1 = http1
         self.tenant_input: TenantInput | None = None
-        """Set it to share the time for HTTP/2 input among tenants."""
+        """Set it to share the time for input among tenants."""
         self.limits = limits if limits is not None else ServerLimits()
         self._loop = asyncio.get_running_loop()
         pool = pool or MemoryPool(self._loop.call_later, self._loop.time, is_limited=False)

@@ -118,9 +118,7 @@ class GrpcProtocol(asyncio.Protocol):
         tenant = tenants.tenant_of(self.connection)
         share = self._input_share
         if tenant != (None if share is None else share.tenant):
-            if share is not None:
-                tenants.leave(share)
-            share = self._input_share = None if tenant is None else tenants.join(tenant)
+            share = self._input_share = tenants.move(share, tenant)
             self.connection.time_share = None if share is None else share.time
             self.connection.gate.account.move_to(tenant or "")
             if tenant is not None and share is None:

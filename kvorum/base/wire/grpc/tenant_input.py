@@ -5,13 +5,24 @@ alternate among them and count against the tenant's `TimeShare`.
 """
 
 from collections.abc import Callable, Hashable
-from typing import Final
+from typing import Final, Protocol
 
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
-from kvorum.base.wire.grpc.server_connection import ServerConnection
+from kvorum.base.wire.peer import Peer
 
 STEP_BYTES: Final = 1024
 """The input of one step, beside the rest of an incomplete frame: about twenty small requests."""
+
+
+class Connection(Protocol):
+    """A client's connection, over HTTP/2 or HTTP/1.1."""
+
+    @property
+    def peer(self) -> Peer: ...
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the client is a proxy, which bounds its tenants itself."""
 
 
 class InputShare:
@@ -31,7 +42,7 @@ class TenantInput:
     def __init__(
         self,
         slices: TimeSlices,
-        tenant_of: Callable[[ServerConnection], Hashable | None],
+        tenant_of: Callable[[Connection], Hashable | None],
         max_connections: Callable[[Hashable], float],
     ) -> None:
         self.tenant_of = tenant_of
@@ -44,7 +55,13 @@ class TenantInput:
         """False while only the clients without a tenant, "", are connected. Without steps, they form larger batches."""
         return len(self._shares) > ("" in self._shares)
 
-    def join(self, tenant: Hashable) -> InputShare | None:
+    def move(self, share: InputShare | None, tenant: Hashable | None) -> InputShare | None:
+        """Moves a connection from its share, if any, to that of `tenant`. None: no tenant, or it is at its limit."""
+        if share is not None:
+            self.leave(share)
+        return None if tenant is None else self._join(tenant)
+
+    def _join(self, tenant: Hashable) -> InputShare | None:
         """Counts a connection. None: the tenant is at its limit."""
         share = self._shares.get(tenant)
         if share is None:

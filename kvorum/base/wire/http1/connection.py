@@ -9,16 +9,19 @@ import asyncio
 import time
 from collections.abc import Callable
 from enum import Enum, IntEnum, auto
+from functools import partial
 from math import inf
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 import h11
 
 from kvorum.base.wire.exchange import field_value, respond_denied
+from kvorum.base.wire.grpc.tenant_input import STEP_BYTES, TenantInput
 from kvorum.base.wire.http1 import simple
 from kvorum.base.wire.http1.exchange import Http1Exchange as Http1Exchange
 from kvorum.base.wire.http1.output import COALESCE_BYTES, OutputBuffer
 from kvorum.base.wire.http1.simple import Headers
+from kvorum.base.wire.http1.sliced_input import SharedPauses, SlicedInput
 from kvorum.base.wire.http1.writers import H11Writer, ResponseWriter, SimpleWriter
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.peer import Peer, user_agent_of
@@ -64,6 +67,8 @@ class Pause(IntEnum):
     """The handler takes no more of the body for now."""
     PIPELINE = auto()
     """Too many pipelined bytes wait for the open exchange."""
+    TENANT_TIME = auto()
+    """Input that has been read waits for its tenant's time slice."""
 
 
 _ACTIVE: Final = (State.SERVING, State.DRAINING)
@@ -79,6 +84,8 @@ class Http1Handler(Protocol):
 class Http1Connection(asyncio.Protocol):
     """The transport's protocol once the first bytes are not HTTP/2's."""
 
+    is_trusted = False
+
     def __init__(
         self,
         transport: asyncio.Transport,
@@ -88,7 +95,11 @@ class Http1Connection(asyncio.Protocol):
         accepted_at: float,
         peer: Peer,
         on_lost: Callable[[Http1Connection], None],
+        tenants: TenantInput | None = None,
     ) -> None:
+        self._needs_input = True
+        """Whether h11 has stopped for lack of input, and not behind the open exchange."""
+        self._sliced = None if tenants is None else SlicedInput(tenants, self)
         self._transport = transport
         self._handler = handler
         self._limits = limits
@@ -118,12 +129,18 @@ class Http1Connection(asyncio.Protocol):
         """The time of the client's last activity, while the server is waiting for it."""
         self.calls = 0
         self.congested = False
-        self.peer = peer
+        self.peer: Peer = peer
         transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
 
     # From the transport.
 
     def data_received(self, data: bytes) -> None:
+        if self._sliced is None:
+            self.receive(data)
+        else:
+            self._sliced.on_data(data)
+
+    def receive(self, data: bytes) -> None:
         if self._state not in _ACTIVE:
             if self._state is State.UPGRADED:
                 self._upgraded_protocol.data_received(data)
@@ -143,6 +160,8 @@ class Http1Connection(asyncio.Protocol):
         self._pump()
 
     def eof_received(self) -> bool:
+        if self._sliced is not None and self._sliced.defer_eof():
+            return True
         if self._state is State.UPGRADED:
             return bool(self._upgraded_protocol.eof_received())
         if self._state is State.LINGERING:
@@ -159,6 +178,8 @@ class Http1Connection(asyncio.Protocol):
         self._exchange = None
         self._upgraded_protocol = _NO_PROTOCOL
         self._on_lost = None
+        if self._sliced is not None:
+            self._sliced.close()
         if exchange is not None:
             exchange.on_client_disconnect()
         protocol.connection_lost(exc)
@@ -311,12 +332,18 @@ class Http1Connection(asyncio.Protocol):
         self._state = State.UPGRADED
         self._upgraded_protocol = protocol
         self._end_all_pauses()  # data that was pipelined behind an earlier request may have caused one
-        protocol.connection_made(self._transport)
+        protocol.connection_made(self._transport if self._sliced is None else self._share_pauses(self._sliced))
         if self.congested:
             protocol.pause_writing()
         trailing_data = bytes(connection.trailing_data[0])
         if trailing_data:
             protocol.data_received(trailing_data)
+
+    def _share_pauses(self, sliced: SlicedInput) -> asyncio.Transport:
+        sliced.resume()
+        return cast(
+            asyncio.Transport, SharedPauses(self._transport, self.pause_body, partial(self._end_pause, Pause.BODY))
+        )
 
     def pause_body(self) -> None:
         self._begin_pause(Pause.BODY)
@@ -325,6 +352,19 @@ class Http1Connection(asyncio.Protocol):
         self._end_pause(Pause.BODY)
         self._waiting_since = self._time()
         self._pump()
+
+    # From `SlicedInput`.
+
+    def pause_for_tenant(self) -> None:
+        self._begin_pause(Pause.TENANT_TIME)
+
+    def resume_for_tenant(self) -> None:
+        self._end_pause(Pause.TENANT_TIME)
+
+    @property
+    def takes_input(self) -> bool:
+        """Whether `receive` would process more input, instead of only buffering it."""
+        return self._state not in _ACTIVE or self._needs_input or len(self._h11.trailing_data[0]) < STEP_BYTES
 
     # Pauses.
 
@@ -375,6 +415,7 @@ class Http1Connection(asyncio.Protocol):
         if self._is_pumping:
             return
         self._is_pumping = True
+        self._needs_input = False
         try:
             while self._state in _ACTIVE and not self._transport.is_closing() and self._step():
                 pass
@@ -383,6 +424,8 @@ class Http1Connection(asyncio.Protocol):
             self._reject(error.error_status_hint, str(error))
         finally:
             self._is_pumping = False
+        if self._sliced is not None:
+            self._sliced.resume()
         if self._state is State.UPGRADED or self._input is Input.IDLE:
             return
         if self._input is Input.ENDED:
@@ -462,6 +505,7 @@ class Http1Connection(asyncio.Protocol):
             self._close()
             return False
         assert event is h11.NEED_DATA or event is h11.PAUSED
+        self._needs_input = event is h11.NEED_DATA
         return False
 
     def _discard_body(self, size_bytes: int) -> bool:

@@ -9,6 +9,8 @@ from typing import cast
 
 import pytest
 
+from kvorum.base.tenancy.time_slices import TimeSlices
+from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.http1.connection import Http1Exchange
 from kvorum.base.wire.limits import ServerLimits
 from tests.kvorum.base.wire.serving import Serving, echo
@@ -98,10 +100,15 @@ def site() -> Site:
     return Site()
 
 
-@pytest.fixture(params=LOOPS)
+@pytest.fixture(params=[*LOOPS, "tenant"])
 def serving(request: pytest.FixtureRequest, site: Site) -> Iterator[Serving]:
+    """With a tenant, all input is processed in steps."""
     limits = ServerLimits(http1_header_bytes=4_096, http1_body_bytes=10_000)
-    with Serving(unary={"/t.S/Echo": echo}, http1=site, loop=request.param, limits=limits) as running:
+    loop = "asyncio" if request.param == "tenant" else request.param
+    with Serving(unary={"/t.S/Echo": echo}, http1=site, loop=loop, limits=limits) as running:
+        if request.param == "tenant":
+            slices = TimeSlices(running.loop.call_soon, running.loop.time)
+            running.server.tenant_input = TenantInput(slices, lambda _connection: "shop", lambda _tenant: 100)
         yield running
 
 

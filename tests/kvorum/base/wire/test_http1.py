@@ -256,7 +256,7 @@ def test_upgrade_after_large_pipelined_input_resumes_reading(serving: Serving, s
         connection.sendall(b"GET /late HTTP/1.1\r\nhost: a\r\n\r\n")
         serving.wait(lambda: bool(site.open_exchanges))
         connection.sendall(b"GET /upgrade HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: shout\r\n\r\n" + early)
-        serving.wait(lambda: len(bytes(site.open_exchanges[0]._connection._h11.trailing_data[0])) > 65_536)  # type: ignore[union-attr]
+        serving.wait(lambda: site.open_exchanges[0]._connection._pauses)
         serving.call(lambda: site.open_exchanges[0].respond(200, TEXT, b"late"))
         connection.sendall(b"last")
         assert read_until(connection, b"LAST").count(b"E") >= len(early)

@@ -1,0 +1,124 @@
+"""Passes an HTTP/1.1 connection's input on in small steps, which count against its tenant's time as HTTP/2's do.
+
+One socket read can hold thousands of pipelined requests, or of messages of a JSON stream or WebSocket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Any, Protocol
+
+from kvorum.base.wire.grpc.tenant_input import STEP_BYTES, Connection, InputShare, TenantInput
+
+
+class SlicedConnection(Connection, Protocol):
+    @property
+    def takes_input(self) -> bool:
+        """False while further input would only be buffered. It calls `SlicedInput.resume` when that may change."""
+
+    @property
+    def transport(self) -> asyncio.Transport: ...
+
+    def receive(self, data: bytes) -> None: ...
+
+    def eof_received(self) -> bool: ...
+
+    def pause_for_tenant(self) -> None: ...
+
+    def resume_for_tenant(self) -> None: ...
+
+    def abort(self) -> None: ...
+
+
+class _State(Enum):
+    EMPTY = auto()
+    SCHEDULED = auto()
+    """The next step waits for the tenant's time."""
+    BLOCKED = auto()
+    """The next step waits for the connection, which would otherwise process all that it has buffered in one."""
+
+
+class SlicedInput:
+    """The socket is not read while input is held here. Call `close` when the connection is lost."""
+
+    def __init__(self, tenants: TenantInput, connection: SlicedConnection) -> None:
+        self._tenants = tenants
+        self._connection: SlicedConnection | None = connection
+        self._share: InputShare | None = None
+        self._state = _State.EMPTY
+        self._held = bytearray()
+        self._is_followed_by_eof = False
+
+    def on_data(self, data: bytes) -> None:
+        connection = self._connection
+        assert connection is not None
+        if self._state is not _State.EMPTY:  # an upgrade has resumed reading
+            self._held += data
+            connection.pause_for_tenant()
+            return
+        tenant = self._tenants.tenant_of(connection)
+        if tenant != (None if self._share is None else self._share.tenant):
+            self._share = self._tenants.move(self._share, tenant)
+            if tenant is not None and self._share is None:  # the tenant has too many connections
+                connection.abort()
+                return
+        if self._share is None or not self._tenants.has_tenants:
+            connection.receive(data)
+            return
+        self._held += data
+        self._schedule()
+        if self._held:
+            connection.pause_for_tenant()
+
+    def defer_eof(self) -> bool:
+        """Returns whether held input precedes the end. If so, the connection gets the end after it."""
+        self._is_followed_by_eof = bool(self._held)
+        return self._is_followed_by_eof
+
+    def resume(self) -> None:
+        if self._state is _State.BLOCKED and self._connection is not None and self._connection.takes_input:
+            assert self._share is not None
+            self._state = _State.SCHEDULED
+            self._share.time.defer(self._step)
+
+    def _schedule(self) -> None:
+        assert self._share is not None
+        self._state = _State.SCHEDULED
+        self._share.time.call(self._step)
+
+    def _step(self) -> None:
+        connection = self._connection
+        if connection is None or connection.transport.is_closing():
+            return
+        if not connection.takes_input:
+            self._state = _State.BLOCKED
+            return
+        piece = bytes(self._held[:STEP_BYTES])
+        del self._held[:STEP_BYTES]
+        connection.receive(piece)
+        if self._held:
+            self._schedule()  # behind the tenant's other connections
+            return
+        self._state = _State.EMPTY
+        connection.resume_for_tenant()
+        if self._is_followed_by_eof and not connection.eof_received():
+            connection.transport.close()
+
+    def close(self) -> None:
+        self._connection = None
+        self._held.clear()
+        self._share = self._tenants.move(self._share, None)
+
+
+class SharedPauses:
+    """A transport for the protocol after an upgrade. Its pauses must not end those for the tenant, nor the reverse."""
+
+    def __init__(self, transport: asyncio.Transport, pause: Callable[[], None], resume: Callable[[], None]) -> None:
+        self._transport = transport
+        self.pause_reading = pause
+        self.resume_reading = resume
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
