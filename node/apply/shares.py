@@ -20,6 +20,9 @@ class Account:
     busy_s = 0.0
     virtual_s = 0.0
     round_s = 0.0
+    has_long_reads = False
+    """Whether its last read took a whole round. The next ones then wait for its turn, instead of each taking a round
+    while other keyspaces' reads queue behind them."""
 
 
 class WeightedScheduler:

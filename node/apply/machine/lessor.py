@@ -17,6 +17,8 @@ from math import ceil, inf
 from struct import Struct
 from typing import Final, NamedTuple, Protocol
 
+from sortedcontainers import SortedSet
+
 from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
 from kvorum.node.apply.mvcc.steps import Steps, sort_in_steps
@@ -45,6 +47,9 @@ CHECKPOINT_INTERVAL_S: Final = 300.0
 """Leases with a longer remaining TTL are checkpointed, at this interval (L27)."""
 MAX_CHECKPOINTS: Final = 1000
 
+SORTED_KEYS: Final = 1024
+"""A lease with this many keys keeps them sorted, so that a permission check need not visit each."""
+
 WAIT: Final = -1
 """A revocation or checkpoint is in flight: respond to the keep-alive once it is applied."""
 NOT_PRIMARY: Final = Status(Code.UNKNOWN, "not a primary lessor")
@@ -69,6 +74,20 @@ class Ranges(Protocol):
 
     def covers_all(self, keys: Collection[bytes]) -> bool: ...
 
+    def within(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
+        """The covered parts of [start, end), in order. An end of None is unbounded."""
+
+
+def _covers_sorted(ranges: Ranges, keys: SortedSet) -> bool:
+    """As `covers_all`, but it checks only the first key of each range."""
+    key = keys[0]
+    while key is not None:
+        start, end = next(ranges.within(key, None), (None, None))
+        if start != key:
+            return False
+        key = None if end is None else next(keys.irange(end), None)
+    return True
+
 
 class _Lease:
     __slots__ = ("covering_ranges", "due_s", "id", "keys", "slot", "ttl_s")
@@ -76,10 +95,18 @@ class _Lease:
     def __init__(self, lease_id: int, ttl_s: int) -> None:
         self.id = lease_id
         self.ttl_s = ttl_s
-        self.keys: set[bytes] | None = None  # created lazily: an empty set takes 216 bytes
+        self.keys: set[bytes] | SortedSet | None = None  # created lazily: an empty set takes 216 bytes
         self.covering_ranges: Ranges | None = None  # the last caller's ranges, known to cover all keys
         self.due_s = inf  # expiry in lease time, on the leader; inf until scheduled, -inf once revoked
         self.slot = -1  # key in `_slots`; -1 for none
+
+    def add_key(self, key: bytes) -> None:
+        if self.keys is None:
+            self.keys = {key}
+            return
+        self.keys.add(key)
+        if len(self.keys) == SORTED_KEYS and type(self.keys) is set:
+            self.keys = SortedSet(self.keys)
 
 
 class Lessor:
@@ -190,10 +217,7 @@ class Lessor:
         if lease is None:
             self.set_ttl(lease_id, UNKNOWN_TTL)
             lease = self._leases[lease_id]
-        if lease.keys is None:
-            lease.keys = {key}
-        else:
-            lease.keys.add(key)
+        lease.add_key(key)
         if lease.covering_ranges is not None and not lease.covering_ranges.covers(key, b""):
             lease.covering_ranges = None
         self._rows[_ROW.pack(ATTACHED_TABLE, lease_id) + key] = b""
@@ -258,10 +282,7 @@ class Lessor:
         for row, _ in attached:
             _, lease_id = _ROW.unpack_from(row)
             assert lease_id in self._leases, f"a key is attached to lease {lease_id:x}, which is not there"
-            lease = self._leases[lease_id]
-            if lease.keys is None:
-                lease.keys = set()
-            lease.keys.add(row[_ROW.size :])
+            self._leases[lease_id].add_key(row[_ROW.size :])
             self.attached_keys += 1
         for row, value in checkpoints:
             _, lease_id = _ROW.unpack(row)
@@ -274,12 +295,13 @@ class Lessor:
         return lease.keys or () if lease else ()
 
     def has_keys_within(self, lease_id: int, ranges: Ranges) -> bool:
-        """Whether all keys of a lease are within these ranges. Cached for the last caller, because a lease may have a
-        million keys and be renewed every second."""
+        """Whether all keys of a lease are within these ranges. Cached for the last caller, because a lease may be
+        renewed every second."""
         lease = self._leases.get(lease_id)
         if lease is None or not lease.keys or lease.covering_ranges is ranges:
             return True
-        if not ranges.covers_all(lease.keys):
+        keys = lease.keys
+        if not (ranges.covers_all(keys) if type(keys) is set else _covers_sorted(ranges, keys)):
             return False
         lease.covering_ranges = ranges
         return True

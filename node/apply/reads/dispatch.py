@@ -317,7 +317,7 @@ class ReadDispatcher(SlicedReads):
                 self._serve_read(front, queued, sequence, op, flags, user, body, batch)
                 offset, now = end, self._now()
                 continue
-            is_busy = may_wait and (keyspace.queue is not None or shares.is_spent(keyspace))
+            is_busy = may_wait and (keyspace.queue is not None or keyspace.has_long_reads or shares.is_spent(keyspace))
             if is_busy and self._must_wait(keyspace, op, flags, user, body):
                 record = (data[offset:end], 0, *queued[2:])
                 self._wait(keyspace, front, sequence, partial(self._serve_in_turn, front, record))
@@ -331,6 +331,10 @@ class ReadDispatcher(SlicedReads):
             before, now = now, self._now()
             if may_wait:
                 shares.charge(keyspace, now - before)
+                if now - before >= TIME_BUDGET_S:
+                    keyspace.has_long_reads = True
+            elif has_turn:
+                keyspace.has_long_reads = now - before >= TIME_BUDGET_S
         if batch.reads and self._timer.observe_read_batch(arrived_at, started, batch.reads, batch.txns, batch.failed):
             self._timer.log_slow(arrived_at, islice(batch.completed_reads(data, queued[1]), MAX_LINES_PER_S))
         self._outbox.add(front, batch.parts)

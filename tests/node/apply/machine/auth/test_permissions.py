@@ -1,6 +1,7 @@
 """The merged permissions of roles, compared with a key-by-key check."""
 
 from itertools import product
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -58,6 +59,38 @@ def test_cached_lease_key_permission_check_stays_correct_across_attach_and_detac
             attached.remove(key)
         if user_index < 2:
             assert lessor.has_keys_within(1, users[user_index]) == users[user_index].covers_all(attached)
+
+
+@pytest.mark.slow
+@given(st.lists(RANGES, max_size=5), st.sets(KEYS, min_size=2, max_size=6))
+def test_sorted_keys_of_a_large_lease_are_permitted_iff_each_key_is(granted, keys):
+    with patch("kvorum.node.apply.machine.lessor.SORTED_KEYS", 2):
+        lessor, intervals = Lessor(), Intervals(granted)
+        lessor.grant(1, 5)
+        for key in keys:
+            lessor.attach(key, 1)
+    assert lessor.has_keys_within(1, intervals) == all(intervals.covers(key, b"") for key in keys)
+
+
+def test_users_who_take_turns_on_a_large_lease_check_one_key_per_range():
+    checks = []
+
+    class CountingIntervals(Intervals):
+        def within(self, start, end):
+            checks.append(start)
+            return super().within(start, end)
+
+        covers_all = None
+
+    lessor = Lessor()
+    lessor.grant(1, 5)
+    for number in range(5000):
+        lessor.attach(b"%c/%d" % (b"ac"[number % 2], number), 1)
+    both, other, only_first = (
+        CountingIntervals(ranges) for ranges in ([(b"a", b"b"), (b"c", b"d")], [(b"a", b"z")], [(b"a", b"b")])
+    )
+    assert [lessor.has_keys_within(1, user) for user in (both, other, only_first, both)] == [True, True, False, True]
+    assert len(checks) == 7
 
 
 def test_lease_keys_are_not_rescanned_after_permitted_attach():
