@@ -53,6 +53,8 @@ PEER: Final = TlsFlags(
 )
 
 _CLIENT_URLS: Final = ("listen-client-urls", "listen-client-http-urls")
+_SAMPLE_SUITES: Final = ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384")
+"""Those of etcd's sample configuration file, which has no TLS. A file that was derived from it requests none."""
 
 
 class Unmet(NamedTuple):
@@ -123,13 +125,13 @@ def _without_ca(values: FlagValues, port: TlsFlags, *, has_tls: bool) -> Iterato
 
 
 def _tls_restrictions(values: FlagValues) -> Iterator[Unmet]:
-    """etcd's sample file has these settings, and only plain listeners on loopback."""
+    """Restrictions suggest that traffic is encrypted, which matters once other machines can connect."""
     listeners = (*_CLIENT_URLS, "listen-peer-urls", "listen-metrics-urls")
     if _has_tls(values, *listeners) or _may_dial_tls(values) or _is_v2_proxy(values):
         return
     if all(is_local(values.urls(name)) for name in listeners):
         return
-    names = _requested(values, ["cipher-suites"])
+    names = [] if tuple(values.texts("cipher-suites")) == _SAMPLE_SUITES else _requested(values, ["cipher-suites"])
     if values.text("tls-min-version") == "TLS1.3":
         names.append("tls-min-version")
     for name in names:

@@ -15,6 +15,7 @@ PEER_TLS = f"--listen-peer-urls=https://10.0.0.1:2 {PEER_FILES}"
 PEER_PLAIN = "--listen-peer-urls=http://10.0.0.1:2"
 PEER_AUTO = "--listen-peer-urls=https://10.0.0.1:2 --peer-auto-tls"
 PEER_MTLS = f"{PEER_FILES} --peer-client-cert-auth --peer-trusted-ca-file=ca"
+SAMPLE_SUITES = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"
 SUITE = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
 
 NO_CLIENT_TLS = "has no effect, because no client listener has TLS"
@@ -82,6 +83,7 @@ def test_protection_without_effect_fails_the_start(flags, text):
         f"{PEER_MTLS} {PEER_PLAIN},https://10.0.0.1:3",
         f"{PEER_PLAIN} {PEER_FILES} --peer-trusted-ca-file=ca --initial-cluster=b=https://b:2",
         f"--cipher-suites={SUITE}",
+        f"{PLAIN} {PEER_PLAIN} --cipher-suites={SAMPLE_SUITES}",
         f"{PLAIN} {PEER_TLS} --tls-min-version=TLS1.3",
         f"{PLAIN} --tls-min-version=TLS1.2 --tls-max-version=TLS1.3",
         "--join=a --address=a --cluster-secret=s --client-cert-auth --peer-crl-file=f --enable-auth",
