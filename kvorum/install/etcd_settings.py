@@ -129,7 +129,7 @@ def _without_unmatchable(values: Values) -> Translation:
         kept: list[str] = []
         for entry in filter(None, result.values.pop(name, "").split(",")):
             try:
-                kept += read([entry])
+                kept += sorted(read([entry]))
             except ValueError as error:
                 result.warnings.append(f"an entry of etcd is left out ({error})")
         if kept:

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterable
+from ipaddress import IPv6Address
 from typing import Final
 
 from kvorum.base.net.urls import is_ip, quote
@@ -15,6 +16,8 @@ _URL: Final = re.compile(
     rf"(?:(?P<scheme>[a-z][a-z0-9+.-]*)://)?(?P<host>{_HOST})(?::(?P<port>[0-9]{{1,5}}))?(?:[/?#].*)?"
 )
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
+_PAGE_SCHEMES: Final = {"ws": "http", "wss": "https"}
+"""A WebSocket's origin is that of the page that opens it."""
 _MAX_PORT: Final = 65535
 
 
@@ -35,7 +38,11 @@ def _as_browser_sends(text: str) -> str:
     if match is None:
         return ""
     scheme = match["scheme"] or "https"
-    origin = f"{scheme}://{match['host']}"
+    scheme = _PAGE_SCHEMES.get(scheme, scheme)
+    host = _serialized_host(match["host"])
+    if not host:
+        return ""
+    origin = f"{scheme}://{host}"
     if match["port"] is None:
         return origin
     port = int(match["port"])
@@ -44,8 +51,22 @@ def _as_browser_sends(text: str) -> str:
     return origin if port == _DEFAULT_PORTS.get(scheme) else f"{origin}:{port}"
 
 
+def _serialized_host(host: str) -> str:
+    """Returns an IPv6 address in its shortest form, or "" if it is invalid. Other hosts are unchanged."""
+    if not host.startswith("["):
+        return host
+    try:
+        address = IPv6Address(host[1:-1])
+    except ValueError:
+        return ""
+    return host if address.ipv4_mapped else f"[{address}]"  # Python writes a mapped address with dots.
+
+
 def read_hosts(entries: Iterable[str]) -> frozenset[str]:
-    """Returns the hosts of --host-whitelist in lower case. Raises ValueError for one that is more than a host."""
+    """Returns the hosts of --host-whitelist in lower case. Raises ValueError for one that is more than a host.
+
+    An IPv6 address is returned with and without brackets, because a request's host keeps them if it has no port.
+    """
     hosts = frozenset(map(str.lower, _stripped(entries)))
     for host in sorted(hosts - {ANY}):
         if not (is_ip(host) or re.fullmatch(_HOST, host)):
@@ -53,7 +74,8 @@ def read_hosts(entries: Iterable[str]) -> frozenset[str]:
                 f"--host-whitelist: no request has the host {quote(host)}: "
                 "write a name or an IP address, without a scheme, port or wildcard"
             )
-    return hosts
+    addresses = {host.strip("[]") for host in hosts if ":" in host}
+    return hosts | addresses | {f"[{address}]" for address in addresses}
 
 
 def _stripped(entries: Iterable[str]) -> frozenset[str]:

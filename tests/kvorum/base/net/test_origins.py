@@ -5,6 +5,7 @@ import re
 import pytest
 
 from kvorum.base.net.origins import read_hosts, read_origins
+from kvorum.server.http_access import host_name
 
 
 @pytest.mark.parametrize(
@@ -14,9 +15,19 @@ from kvorum.base.net.origins import read_hosts, read_origins
         ("http://a.example:80", "http://a.example"),
         ("a.example:8443", "https://a.example:8443"),
         ("HTTPS://A.example", "https://a.example"),
+        ("ws://a.example:8080", "http://a.example:8080"),
+        ("wss://a.example:443", "https://a.example"),
+        ("http://[0:0:0:0:0:0:0:1]:8080", "http://[::1]:8080"),
         *(
             (entry, "SCHEME://HOST[:PORT] in ASCII, without a wildcard")
-            for entry in ("https://*.example", "https://u@a.example", "https://", "https://é.example", "http://a:99999")
+            for entry in (
+                "https://*.example",
+                "https://u@a.example",
+                "https://",
+                "https://é.example",
+                "http://a:99999",
+                "http://[1:2]",
+            )
         ),
     ],
 )
@@ -38,3 +49,8 @@ def test_whitelist_entry_that_is_no_host_is_rejected(entry):
 
 def test_whitelist_takes_names_and_addresses():
     assert read_hosts(["A.example", " ::1", "[::1]", "10.0.0.1", "*"]) == {"a.example", "::1", "[::1]", "10.0.0.1", "*"}
+
+
+def test_ipv6_entry_matches_host_headers_with_and_without_a_port():
+    for entry in ("::1", "[::1]"):
+        assert {host_name("[::1]"), host_name("[::1]:2379")} <= read_hosts([entry])
