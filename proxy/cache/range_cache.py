@@ -34,6 +34,8 @@ MAX_SHARE: Final = 8
 """A response larger than 1/MAX_SHARE of the capacity is not cached."""
 
 MAX_AGE_S: Final = 5.0
+NAMED_KEYSPACE_MAX_AGE_S: Final = 1.0
+"""No health probe shows that a named keyspace has enabled authentication: only a read that misses the cache does."""
 
 MAX_NOTES: Final = 128
 """Range notes retained. Entries that were not checked against a discarded note are evicted."""
@@ -109,13 +111,19 @@ class RangeCache:
     """One worker's range cache. As in the API, an empty range end means a single key and a zero byte means no end."""
 
     def __init__(
-        self, size_bytes: int = 0, shared: SharedInvalidations | None = None, pool: CachePool | None = None
+        self,
+        size_bytes: int = 0,
+        shared: SharedInvalidations | None = None,
+        pool: CachePool | None = None,
+        *,
+        is_named_keyspace: bool = False,
     ) -> None:
         """`shared` holds the other workers' invalidations; None with a single worker. The size counts requests,
         responses and `ENTRY_BYTES` per entry; 0 is the cache's share of memory."""
         self._max_bytes = size_bytes or shares.range_cache
         self._shared = shared
         self._pool = pool
+        self._max_age_s = NAMED_KEYSPACE_MAX_AGE_S if is_named_keyspace else MAX_AGE_S
         self._seen_clears = 0
         self._auth_signs = 0
         self._entries: OrderedDict[EntryKey, CachedReply] = OrderedDict()
@@ -167,7 +175,7 @@ class RangeCache:
         entry = self._entries.get(key)
         if entry is None or entry.reply != reply or entry.revision < self.max_revision:
             return False
-        entry.expires_at = max(entry.expires_at, now + MAX_AGE_S)
+        entry.expires_at = max(entry.expires_at, now + self._max_age_s)
         return True
 
     def put(
@@ -194,7 +202,7 @@ class RangeCache:
         old = entries.get(key)
         if old is not None:
             self._drop(old)
-        entry = CachedReply(key, start, end, revision, reply, at_revision, now + MAX_AGE_S, self._last_note)
+        entry = CachedReply(key, start, end, revision, reply, at_revision, now + self._max_age_s, self._last_note)
         entries[key] = entry
         self.size_bytes += entry.size
         if not at_revision:

@@ -168,7 +168,7 @@ class Routes:
                 self._drop_cache(keyspace)
         if keyspace.transport is None or keyspace.cache is None:
             try:
-                keyspace.cache = self._new_cache(f"seen-{route.lineage:x}", KEYSPACE_SLOTS)
+                keyspace.cache = self._new_cache(f"seen-{route.lineage:x}", KEYSPACE_SLOTS, is_named_keyspace=True)
                 keyspace.transport = KeyspaceTransport(keyspace.held)
             except OSError as error:
                 self._logger.warn("cannot route a keyspace", keyspace=name, error=str(error))
@@ -221,11 +221,11 @@ class Routes:
             except OSError as error:
                 self._logger.warn("cannot remove an unused cache file", error=str(error))
 
-    def _new_cache(self, file_name: str, slots: int) -> RangeCache:
+    def _new_cache(self, file_name: str, slots: int, *, is_named_keyspace: bool = False) -> RangeCache:
         shared = None
         if self._run_dir is not None and self._config.workers > 1:
             shared = open_shared(Path(self._run_dir) / file_name, self._worker_index, self._config.workers, slots)
-        return RangeCache(shared=shared, pool=self._pool)
+        return RangeCache(shared=shared, pool=self._pool, is_named_keyspace=is_named_keyspace)
 
     def _drop_cache(self, keyspace: Keyspace) -> None:
         cache, keyspace.cache = keyspace.cache, None

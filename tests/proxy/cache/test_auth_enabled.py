@@ -1,5 +1,6 @@
 """Once a proxy knows that authentication is enabled, anonymous clients get nothing from its cache."""
 
+import json
 from unittest.mock import Mock
 
 import pytest
@@ -11,6 +12,7 @@ from kvorum.proxy.cache import range_cache
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.shared import open_shared
 from tests.calls import Api
+from tests.keyspaces import create_keyspace
 from tests.kvorum.ctl.in_process import ctl
 from tests.proxy.cache.cached_proxy import Proxy, range_reply, range_request
 from tests.servers import start_in_process_proxy
@@ -95,4 +97,21 @@ def test_proxy_learns_of_auth_enable_from_its_own_probes(in_process_member, monk
     with start_in_process_proxy([in_process_member.address], flags) as proxy, Api(proxy.address) as api:
         assert api(read).count == api(read).count == 1
         assert ctl(in_process_member, "auth enable").status == 0
+        wait_for(lambda: api.status(read) == errors.USER_EMPTY)
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_auth_enable_in_a_named_keyspace_does_not_wait_for_the_usual_expiry(in_process_member, monkeypatch, tmp_path):
+    monkeypatch.setattr(range_cache, "MAX_AGE_S", 3600.0)
+    read = rpc.RangeRequest(key=b"secret", serializable=True)
+    create_keyspace(in_process_member, "shop")
+    for line in ("put secret v", "user add root --no-password"):
+        ctl(in_process_member, f"--keyspace=shop {line}")
+    path = tmp_path / "tenants.yaml"
+    path.write_text(json.dumps({"tenants": [{"name": "shop", "keyspace": "shop", "authorities": ["127.0.0.1"]}]}))
+    flags = {"namespaces-file": str(path)}
+    with start_in_process_proxy([in_process_member.address], flags) as proxy, Api(proxy.address) as api:
+        assert api(read).count == api(read).count == 1
+        assert ctl(in_process_member, "--keyspace=shop auth enable").status == 0
         wait_for(lambda: api.status(read) == errors.USER_EMPTY)

@@ -19,7 +19,7 @@ READ = RangeRequest(key=b"k", serializable=True)
 
 
 def test_deleted_keyspace_is_not_served_from_the_cache_while_another_cluster_is_down(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvorum.proxy.cache.range_cache.MAX_AGE_S", 3600)
+    monkeypatch.setattr("kvorum.proxy.cache.range_cache.NAMED_KEYSPACE_MAX_AGE_S", 3600)
     with start_in_process() as member, Port() as closed:
         create_keyspace(member, "shop")
         addresses = {"east": member.address, "west": f"127.0.0.1:{closed.number}"}
