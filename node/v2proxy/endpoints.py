@@ -32,6 +32,11 @@ class Endpoints:
         self._failed_until[url] = now_s + self._failure_wait_s
 
 
-def client_urls(members: Sequence[RemoteMember]) -> list[Url]:
-    """The client URLs of the voting members; learners reject most requests. Raises ValueError."""
-    return [parse_url(url) for member in members if not member.is_learner for url in member.client_urls]
+def client_urls(members: Sequence[RemoteMember], *, prefers_tls: bool) -> list[Url]:
+    """The client URLs of the voting members; learners reject most requests. Raises ValueError.
+
+    With `prefers_tls`, plain URLs count only if there is no other, because requests carry passwords.
+    """
+    urls = [parse_url(url) for member in members if not member.is_learner for url in member.client_urls]
+    secure_urls = [url for url in urls if url.is_secure]
+    return secure_urls if prefers_tls and secure_urls else urls

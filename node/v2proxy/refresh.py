@@ -35,6 +35,8 @@ class Refresher:
         self._endpoints = endpoints
         self._tls = tls
         self._log = log
+        member_tls = config.v2_proxy.tls or config.peer_tls
+        self._prefers_tls = bool(member_tls.trusted_ca_file) or member_tls.auto
         self._errors: dict[Url, str] = {}  # a lasting error is logged once
 
     async def run(self, on_ready: Callable[[], None]) -> NoReturn:
@@ -52,7 +54,7 @@ class Refresher:
         for peer in self._peers:
             try:
                 members = await self._fetch_members(peer)
-                urls = client_urls(members)
+                urls = client_urls(members, prefers_tls=self._prefers_tls)
             except (*CONNECTION_ERRORS, ValueError, h11.LocalProtocolError) as error:
                 if self._errors.get(peer) != error_text(error):
                     self._log.warn("failed to get cluster response", address=f"{peer}/members", error=error_text(error))

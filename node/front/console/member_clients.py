@@ -29,6 +29,8 @@ MAX_AGE_S: Final = 60.0
 MAX_REPORT_BYTES: Final = 4 << 20
 """Thirty minutes of samples take 40 KiB, and the clients of a front or proxy worker 20 KiB."""
 
+NO_SECURE_URL: Final = "it advertises no URL with TLS, so the login is not sent to it"
+
 NULL_LOGGER: Final = Logger((), Level.FATAL, LogFormat.JSON)
 """Raft already logs unreachable members, and an open console would repeat that."""
 
@@ -47,6 +49,11 @@ class MemberClients:
     def call(
         self, urls: Sequence[str], path: str, request: bytes, token: str, timeout_s: float, done: UnaryDone
     ) -> None:
+        if token:
+            urls = self._urls_for_token(urls)
+            if not urls:
+                done(Code.FAILED_PRECONDITION, NO_SECURE_URL, b"")
+                return
         key = tuple(urls)
         upstream = self._upstreams.get(key)
         if upstream is None:
@@ -60,6 +67,16 @@ class MemberClients:
             self._closing.add(task := asyncio.get_running_loop().create_task(self._expire(key)))
             task.add_done_callback(self._closing.discard)
         upstream.call(path, request, done, encode_metadata({"authorization": (token,)}) if token else None, timeout_s)
+
+    def _urls_for_token(self, urls: Sequence[str]) -> Sequence[str]:
+        """A token that may have arrived with TLS leaves with TLS, unless both members advertise a URL without it."""
+        own_urls = self._config.advertise_client_urls
+        if not any(url.is_secure for url in own_urls):
+            return urls
+        secure_urls = [url for url in urls if url.startswith(("https:", "unixs:"))]
+        if secure_urls or all(url.is_secure for url in own_urls):
+            return secure_urls
+        return urls
 
     async def _expire(self, key: tuple[str, ...]) -> None:
         async with AsyncExitStack() as stack:

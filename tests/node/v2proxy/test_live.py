@@ -175,3 +175,19 @@ def test_clients_of_v2_proxy_are_guests_and_claiming_to_be_one_gains_nothing(tmp
             with contextlib.closing(HTTPSConnection(server.address, context=root)) as connection:
                 connection.request("GET", "/debug/pprof/profile?seconds=1")
                 assert connection.getresponse().status == status
+
+
+@pytest.mark.slow
+def test_v2_proxy_with_a_ca_ignores_plain_urls_beside_those_with_tls(tmp_path):
+    authority = Authority(tmp_path, "ca")
+    files = authority.certificate("m")
+    with Port() as port:
+        member = Server(Kind.KVORUM, tmp_path / "m", FLAGS)
+        plain, with_tls = f"http://{member.address}", f"https://127.0.0.1:{port.number}"
+        member.flags |= dict.fromkeys(("listen-client-urls", "advertise-client-urls"), f"{plain},{with_tls}")
+        member.flags |= {"cert-file": str(files.certificate), "key-file": str(files.key)}
+        with member:
+            for flags, used in (({"trusted-ca-file": str(authority.file)}, [with_tls]), ({}, [plain, with_tls])):
+                with proxy_of(member, tmp_path / "p", flags) as proxy:
+                    assert sorted(call(proxy, "GET", "config/local/proxy").json["endpoints"]) == used
+                    assert call(proxy, "GET", "keys/").status == 200

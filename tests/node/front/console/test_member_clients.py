@@ -7,6 +7,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from kvorum.base.net.urls import parse_url
+from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.node.front.console import member_clients
 from kvorum.node.front.console.cluster import REPORT
 from kvorum.node.front.console.member_clients import MAX_AGE_S, MemberClients
@@ -24,7 +26,7 @@ def respond_with_report(call, head, message):
 def test_connection_to_a_member_is_replaced_at_its_maximum_age_and_closed_later(monkeypatch):
     first, second = Mock(close=AsyncMock()), Mock(close=AsyncMock())
     monkeypatch.setattr(member_clients, "Upstream", Mock(side_effect=[first, second]))
-    others = MemberClients(SimpleNamespace(client_tls=None))
+    others = MemberClients(SimpleNamespace(client_tls=None, advertise_client_urls=()))
 
     async def advance(seconds):
         await asyncio.sleep(0.01)
@@ -48,7 +50,7 @@ def test_console_connections_to_members_use_rotated_certificates(tmp_path):
     """Both members get certificates from another CA while they run."""
     before, after = Authority(tmp_path, "before"), Authority(tmp_path, "after")
     own = before.certificate("own")
-    others = MemberClients(SimpleNamespace(client_tls=settings(own, before), auto_tls=False))
+    others = MemberClients(SimpleNamespace(client_tls=settings(own, before), auto_tls=False, advertise_client_urls=()))
 
     async def report_of(port):
         for _ in range(8):  # it waits for a short time only, as a page does
@@ -74,3 +76,32 @@ def test_console_connections_to_members_use_rotated_certificates(tmp_path):
             assert await report_of(other.port) == {"term": 3}
 
     run(test)
+
+
+PLAIN, SECURE = "http://127.0.0.1:1", "https://127.0.0.1:2"
+
+
+@pytest.mark.parametrize(
+    ("own", "listed", "token", "dialed"),
+    [
+        ([SECURE], [PLAIN, SECURE], "t", [SECURE]),
+        ([SECURE], [PLAIN], "t", []),
+        ([SECURE], [PLAIN], "", [PLAIN]),
+        ([PLAIN, SECURE], [PLAIN, SECURE], "t", [SECURE]),
+        ([PLAIN, SECURE], [PLAIN], "t", [PLAIN]),
+        ([PLAIN], [PLAIN, SECURE], "t", [PLAIN, SECURE]),
+    ],
+)
+def test_member_with_tls_keeps_a_token_within_tls(monkeypatch, own, listed, token, dialed):
+    upstream = Mock(return_value=Mock(close=AsyncMock()))
+    monkeypatch.setattr(member_clients, "Upstream", upstream)
+    others = MemberClients(SimpleNamespace(client_tls=None, advertise_client_urls=[parse_url(url) for url in own]))
+    results = []
+
+    async def test():
+        others.request_report(listed, 0, token, results.append)
+
+    run(test)
+    endpoints = [endpoint for call in upstream.call_args_list for endpoint in call.args[0].all]
+    assert endpoints == [parse_endpoint(url) for url in dialed]
+    assert ["no URL with TLS" in result for result in results] == ([] if dialed else [True])
