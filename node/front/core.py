@@ -42,6 +42,7 @@ from kvorum.node.front.runtime import FrontRuntime, Transport
 from kvorum.node.front.services import cluster, health, lease, table
 from kvorum.node.front.services.locks import RECIPES, ObserveStream
 from kvorum.node.front.services.snapshots import SnapshotService
+from kvorum.node.front.v2_index import InitialV2Index
 from kvorum.node.links.frames import (
     DEFRAGMENTING,
     HEADER_BYTES,
@@ -93,7 +94,7 @@ class Front:
         self._health = health.Health()
         self._is_defragmenting = False
         self._members = MembershipState()
-        self._start_step: RevisionRaise | InitialRetention | AuthEnabler | None = None
+        self._start_step: RevisionRaise | InitialV2Index | InitialRetention | AuthEnabler | None = None
         self.pool = MemoryPool(runtime.call_later, runtime.now)
         self.calls = self._new_calls()
         self.member = self._new_member()
@@ -275,9 +276,16 @@ class Front:
             self.runtime.logger.info("enabled capabilities for version", cluster_version=version)
         wait_s = self.child.config.election_timeout_s
         self._start_step = RevisionRaise(
-            self.member.calls, self.runtime, lambda: self._members, wait_s, self._store_retention
+            self.member.calls, self.runtime, lambda: self._members, wait_s, self._start_v2_index
         )
         self._start_step.advance()
+
+    def _start_v2_index(self) -> None:
+        if self.child.config.enable_v2:
+            self._start_step = InitialV2Index(self.member.calls, self.runtime.logger, self._store_retention)
+            self._start_step.advance()
+        else:
+            self._store_retention()
 
     def _store_retention(self) -> None:
         retention_s = self.child.config.initial_retention_s

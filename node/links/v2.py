@@ -13,6 +13,8 @@ import orjson
 from kvorum.base.protocol.limits import MAX_PATH_BYTES as MAX_PATH_BYTES
 
 MAX_DEPTH: Final = 128
+FIRST_INDEX: Final = 4
+"""As on a new etcd member. Some clients take an index of 0 for none."""
 MAX_INDEX: Final = 1 << 52
 """The limit of RAISE_INDEX. Many JSON parsers lose precision at twice this."""
 

@@ -10,10 +10,10 @@ from loadtest.harness.cluster import Cluster, call_json
 from loadtest.harness.launcher import Kind, Server
 from tests.commands import kvorumctl_command, output, run
 from tests.keyspaces import create_keyspace
-from tests.kvorum.utl.commands import hash_kv, restore, save, tool
+from tests.kvorum.utl.commands import hash_kv, restore, save, token, tool, write_with_users
 from tests.quorum_loss import force_new_cluster, lose_two_writes
 from tests.revision_bumps import BUMP, SAVED, check_bumped, is_from_clock, set_v2_key
-from tests.servers import COMMON_FLAGS, start_kvorum, start_kvorum_cluster
+from tests.servers import COMMON_FLAGS, start_in_process, start_kvorum, start_kvorum_cluster
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -308,3 +308,19 @@ def test_forced_new_cluster_raises_the_v2_index_and_leaves_named_keyspaces_to_th
         for keyspace in (None, "shop"):
             with survivor.client(keyspace=keyspace) as db:
                 check_bumped(db)
+
+
+@pytest.mark.parametrize("has_auth", [False, True])
+def test_restores_from_before_the_first_v2_write_issue_no_index_twice(tmp_path, has_auth):
+    with start_in_process() as source:
+        if has_auth:
+            write_with_users(source.address)
+        file = save(source.address, tmp_path / "saved.db", token(source.address, "root", "r") if has_auth else ())
+    flags = {**COMMON_FLAGS, "enable-v2": "true", "allow-v2-without-auth": "true"}
+    with closing(Server(Kind.KVORUM, tmp_path, flags)) as member:
+        assert restore(Kind.KVORUM, file, member).returncode == 0
+        member.start()
+        index = set_v2_key(member)
+        assert is_from_clock(index)
+        member.restart()
+        assert set_v2_key(member) == index + 1

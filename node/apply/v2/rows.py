@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from kvorum.node.apply.mvcc.rows import V2
+from kvorum.node.links.v2 import FIRST_INDEX
 
 STATE: Final = V2 + b"m"
 NODES: Final = V2 + b"n"
@@ -30,8 +31,6 @@ AUTH_ENABLED: Final = V2 + b"a"
 NAME_AT: Final = len(NODES) + 8
 
 ROOT_ID: Final = 1
-FIRST_INDEX: Final = 4
-"""As on a new etcd member. Some clients take an index of 0 for none."""
 
 COUNTS: Final = (
     *(
