@@ -51,7 +51,7 @@ export async function open(main) {
     if (!users.some((one) => one.name === ROOT && one.roles.includes(ROOT))) {
       throw new Error("First add the user “root” and grant it the role “root”: authentication requires an administrator.");
     }
-    const sure = await ask("Enable authentication?", { text: `Clients without credentials will be rejected. The v2 API has its own authentication: without that, it stays open if it has keys, and is denied otherwise. ${api.local ? "That includes kvorumctl console." : "You will also have to log in."}`, yes: "Enable" });
+    const sure = await ask("Enable authentication?", { text: `Clients without credentials will be rejected. ${api.local ? "That includes kvorumctl console." : "You will also have to log in."} The v2 API has its own authentication: without that, it stays open if it has keys, and is denied otherwise.`, yes: "Enable" });
     if (!sure) return;
     await api.call("auth/enable");
     api.on.login();
