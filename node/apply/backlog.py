@@ -18,6 +18,7 @@ from inspect import GEN_CLOSED, getgeneratorstate, isgenerator
 from math import inf
 from typing import Final, Protocol
 
+from kvorum.base.runtime.long_steps import MIN_CAUSE_S, long_steps
 from kvorum.base.wire.admission.retry_order import RetryQueue
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine
@@ -158,6 +159,8 @@ class DeferredWork:
                     now = self._now()
                 has_more = self._read(keyspace, reads, now + read_turn_s, may_read=may_read)
                 before, now = now, self._now()
+                if now - before > MIN_CAUSE_S:
+                    long_steps.attribute(request="long read")
                 self._shares.charge(keyspace, now - before)
                 reads.credit_s = reads.credit_s - (now - before) if queue is not None else 0.0
                 if not reads:

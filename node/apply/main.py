@@ -9,6 +9,7 @@ from functools import partial
 
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import Collector
+from kvorum.base.runtime.long_steps import MIN_STEP_S, long_steps
 from kvorum.base.telemetry.log import Level, Logger
 from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.host.host import ProcessHost, Stopped
@@ -76,11 +77,16 @@ def _run(child: ChildContext) -> None:
         links.close()
         return
     collector = Collector()
+    long_steps.log_to(logger, "apply")
     child.lifeline.report_ready()
     apply.start()
     reader = BlockingReader(links, child.lifeline)
     while (arrivals := reader.wait(apply.poll_timeout_s())) is not None:
+        started = time.monotonic()
         apply.run_once(arrivals)
-        collector.tick(time.monotonic())
+        now = time.monotonic()
+        if now - started > MIN_STEP_S:
+            long_steps.record(now - started)
+        collector.tick(now)
     links.close()
     apply.close()

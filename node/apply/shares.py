@@ -1,4 +1,4 @@
-"""Divides the apply process's time among keyspaces by weight (start-time fair queueing). This module is pure.
+"""Divides the apply process's time among keyspaces by weight (start-time fair queueing).
 
 Each keyspace has a virtual time: the time that it has used, divided by its weight. The floor is that of the busy
 keyspace that has used least. An idle keyspace stays at the floor, so it is served at once, but saves up nothing.
@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
+from kvorum.base.runtime.long_steps import MIN_CAUSE_S, long_steps
+
 SLICE_S: Final = 0.003
 """A keyspace's requests are executed on arrival until it has used this much in a round, or is this far ahead."""
 
@@ -16,6 +18,7 @@ SLICE_S: Final = 0.003
 class Account:
     """The time that one keyspace has used."""
 
+    name = ""
     weight = 1
     busy_s = 0.0
     virtual_s = 0.0
@@ -37,6 +40,8 @@ class WeightedScheduler:
     def charge(self, account: Account, took_s: float) -> None:
         if took_s <= 0:
             return
+        if took_s > MIN_CAUSE_S:
+            long_steps.attribute(keyspace=account.name)
         if not account.round_s:
             self.charged.append(account)
         account.round_s += took_s

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from kvorum.base.runtime.long_steps import MIN_CAUSE_S, long_steps
 from kvorum.node.apply.machine.context import Handler
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.steps import Reply, Steps, advance
@@ -87,6 +88,8 @@ class ApplyTimer:
             reply = handler(body)
             took_s = now() - started
             self._timed_s += took_s
+            if took_s > MIN_CAUSE_S:
+                attribute_step_to(op)
             if not isinstance(reply, bytes):
                 return run_steps(body, reply, took_s)
             observe(body, took_s, len(reply))
@@ -99,6 +102,8 @@ class ApplyTimer:
                 step_s = now() - started
                 self._timed_s += step_s
                 took_s += step_s
+                if step_s > MIN_CAUSE_S:
+                    attribute_step_to(op)
                 if pieces is not None:
                     observe(body, took_s, sum(map(len, pieces)))
                     return pieces
@@ -115,6 +120,8 @@ class ApplyTimer:
         untimed_s = took_s - self._timed_s
         self._timed_count = 0
         self._timed_s = 0.0
+        if count and untimed_s > MIN_CAUSE_S:
+            attribute_step_to(Op.PUT)
         if untimed_s > self._limit_s:
             self._metrics.slow_applies += 1
             self._log_slow_request(untimed_s, lambda: {"request": f"put: {count} together", "response": ""})
@@ -180,6 +187,11 @@ class ApplyTimer:
             return times | {"prefix": ""} | describe()
 
         self._slow_log.write("apply request took too long", fields)
+
+
+def attribute_step_to(op: int) -> None:
+    """Names the kind of request in the warning about the current step."""
+    long_steps.attribute(request=Op(op).name.lower())
 
 
 def _format_request(op: int, body: bytes) -> str:

@@ -8,6 +8,7 @@ from typing import Any, Final
 import orjson
 
 from kvorum.base.runtime.collector import collector_metrics
+from kvorum.base.runtime.long_steps import LONGEST_STEP, long_steps
 from kvorum.base.telemetry.log_output import dropped_lines
 from kvorum.node.links.frames import HEADER_BYTES, STATE_REQUEST, Frame, Kind
 
@@ -85,9 +86,8 @@ class StateQueries:
 def state_response(frame: Frame, state: dict[str, Any]) -> bytes:
     """The STATE payload in response to a STATE_REQUEST. It adds the metrics that every process has."""
     if "metrics" in state:
-        state = state | {
-            "metrics": state["metrics"] | {"kvorum_log_dropped_lines_total": dropped_lines()} | collector_metrics()
-        }
+        common = {"kvorum_log_dropped_lines_total": dropped_lines(), LONGEST_STEP.name: long_steps.longest_s()}
+        state = state | {"metrics": state["metrics"] | common | collector_metrics()}
     return frame.data[HEADER_BYTES : HEADER_BYTES + STATE_REQUEST.size] + orjson.dumps(state)
 
 

@@ -9,6 +9,7 @@ from bisect import bisect_left
 from typing import Any, Final
 
 from kvorum.base.runtime.collector import COLLECTED
+from kvorum.base.runtime.long_steps import LONGEST_STEP
 from kvorum.base.telemetry.series import MetricValues as MetricValues
 from kvorum.base.telemetry.series import Series, SeriesType, counter, gauge
 from kvorum.base.wire.admission.pool import MEMORY_SERIES
@@ -296,6 +297,7 @@ _FRONT: Final = (
 
 _MEMBER: Final = (
     COLLECTED,
+    LONGEST_STEP,
     *MEMORY_SERIES,
     counter("kvorum_log_dropped_lines_total", "Log lines dropped because an output was full, closed or not read."),
     counter("kvorum_audit_log_dropped_records_total", "Audit records lost because the file was unwritable or slow."),

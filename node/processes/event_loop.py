@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
+from time import monotonic
 from typing import Final, Protocol
 
 from kvorum.base.runtime.collector import Collector
 from kvorum.base.runtime.fd_limits import FdMonitor
+from kvorum.base.runtime.long_steps import MIN_STEP_S, TickDelay, long_steps
 from kvorum.base.runtime.server_loop import new_server_loop
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.links.link_zmq import Links, LoopReader
-from kvorum.node.processes.child import ChildContext
+from kvorum.node.processes.child import ChildContext, Role
 
 TICK_S: Final = 0.5
 
@@ -55,25 +56,34 @@ async def _run(child: ChildContext, build: Callable[[Fail], Shell]) -> None:
         stopped.set()
 
     def fatal_on_error(step: Callable[..., bool | None]) -> Callable[..., bool]:
-        """Makes a callback's exceptions fatal; asyncio would only log them."""
+        """Makes a callback's exceptions fatal, which asyncio would only log, and records its duration."""
 
         def run_step(*arguments: bool) -> bool:
+            started = monotonic()
             try:
-                return bool(step(*arguments))
+                has_more = bool(step(*arguments))
             except BaseException as error:
                 fail(error)
                 return False
+            if (took_s := monotonic() - started) > MIN_STEP_S:
+                long_steps.record(took_s)
+            return has_more
 
         return run_step
 
     shell = build(fail)
     tick = fatal_on_error(shell.tick)
 
-    fd_monitor = FdMonitor(Logger.open(child.config.log))
+    logger = Logger.open(child.config.log)
+    fd_monitor = FdMonitor(logger)
+    name = f"front{child.index}" if child.role is Role.FRONT else "raft"
+    long_steps.log_to(logger, name)
+    tick_delay = TickDelay(long_steps, TICK_S)
     collector = Collector()
 
     def on_tick() -> None:
-        now_s = time.monotonic()
+        now_s = monotonic()
+        tick_delay.tick(now_s)
         child.lifeline.heartbeat(now_s)
         fd_monitor.check(now_s)
         collector.tick(now_s)

@@ -8,7 +8,7 @@ pausing that keyspace alone, which the sender treats like a lack of credit (inva
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -75,6 +75,8 @@ class KeyspaceRegistries:
         self._fronts = {front: _FrontLink(front, links) for front in fronts}
         self.registries: dict[int, Registry] = {}
         self._due: dict[int, None] = {}
+        self.last_served: Collection[int] = ()
+        """The keyspaces of the last `run_once`."""
         self._backlogs: dict[int, int] = {}  # bytes received since the registry last had no backlog
         self._requests: list[bytes] = []
         self._ring_bytes = shares.recent_events
@@ -117,6 +119,7 @@ class KeyspaceRegistries:
     def run_once(self, now_s: float) -> bool:
         """Runs a slice of each registry that is due, and sends the output. Returns whether more work is pending."""
         due, self._due = self._due, {}
+        self.last_served = due
         links = self._fronts.values()
         for link in links:
             if link.blocked and link.outlet.has_credit():

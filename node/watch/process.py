@@ -12,6 +12,8 @@ from typing import Any, Final
 
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import Collector
+from kvorum.base.runtime.long_steps import MIN_STEP_S, long_steps
+from kvorum.base.telemetry.log import Logger
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.link_zmq import Arrivals, BlockingReader, Links
@@ -55,6 +57,13 @@ class Watch:
                 self._keyspaces.on_watches(frame)
         self._busy = self._keyspaces.run_once(self._now())
 
+    def record_step(self, took_s: float) -> None:
+        """Records the duration of the last `run_once`. Its cause is known if it served only one keyspace."""
+        if len(self._keyspaces.last_served) == 1:
+            (keyspace_id,) = self._keyspaces.last_served
+            long_steps.attribute(keyspace_id=keyspace_id)
+        long_steps.record(took_s)
+
     def _state_report(self) -> dict[str, Any]:
         registries = self._keyspaces.registries.values()
         default = self._keyspaces.registries.get(DEFAULT_KEYSPACE_ID)
@@ -80,11 +89,14 @@ def main(child: ChildContext) -> None:
         watch.start()
         child.lifeline.report_ready()
         collector = Collector()
+        long_steps.log_to(Logger.open(child.config.log), "watch")
         reader = BlockingReader(links, child.lifeline)
         while (arrivals := reader.wait(watch.poll_timeout_s())) is not None:
             now_s = time.monotonic()
             child.lifeline.heartbeat(now_s)
             watch.run_once(arrivals)
+            if (took_s := time.monotonic() - now_s) > MIN_STEP_S:
+                watch.record_step(took_s)
             collector.tick(now_s)
     finally:
         links.close()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.base.runtime.collector import COLLECTED
+from kvorum.base.runtime.long_steps import LONGEST_STEP
 from kvorum.base.telemetry.series import MetricValues, counter, gauge
 from kvorum.base.wire.admission.pool import MEMORY_SERIES
 
@@ -39,6 +40,7 @@ _TABLE: Final = (
     counter("kvorum_grpc_proxy_client_received_bytes_total", "Bytes received from clients"),
     counter("kvorum_grpc_proxy_client_sent_bytes_total", "Bytes sent to clients"),
     COLLECTED,
+    LONGEST_STEP,
     *MEMORY_SERIES,
     counter("kvorum_log_dropped_lines_total", "Log lines dropped because the output was full or closed"),
     counter("kvorum_audit_log_dropped_records_total", "Audit records lost because the file was unwritable or slow"),

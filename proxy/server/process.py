@@ -18,6 +18,7 @@ from kvorum.base.quoting import quoted
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import YOUNG_INTERVAL_S, Collector, collector_metrics
 from kvorum.base.runtime.fd_limits import FdMonitor
+from kvorum.base.runtime.long_steps import LONGEST_STEP, TickDelay, long_steps
 from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.server_loop import new_server_loop
 from kvorum.base.runtime.side_thread import SideThread
@@ -52,6 +53,8 @@ from kvorum.proxy.tenants.keyspace_tenant import KeyspaceTenant
 from kvorum.server.grpc_metrics import grpc_metrics
 from kvorum.server.http_access import HttpAccess, RebindingGuard, one_of
 from kvorum.server.json_api.gateway import JsonGateway
+
+TICK_S: Final = 2 * YOUNG_INTERVAL_S
 
 DRAIN_S: Final = 5.0
 """How long shutdown waits for calls in flight."""
@@ -306,6 +309,7 @@ class Proxy:
             "kvorum_grpc_proxy_endpoint_serving": int(self.upstream.serving and self._prober.is_ready),
             "kvorum_log_dropped_lines_total": dropped_lines(),
             **collector_metrics(),
+            LONGEST_STEP.name: [[[f"proxy{self._worker.index}"], long_steps.longest_s()]],
             "kvorum_grpc_proxy_client_connections": self.server.connections_open,
             "kvorum_grpc_proxy_client_received_bytes_total": self.server.bytes_received,
             "kvorum_grpc_proxy_client_sent_bytes_total": self.server.bytes_sent,
@@ -359,11 +363,12 @@ def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
         runner.run(_run(worker, logger, control))
 
 
-def _tick(collector: Collector, fd_monitor: FdMonitor, pool: MemoryPool) -> None:
+def _tick(collector: Collector, fd_monitor: FdMonitor, pool: MemoryPool, delay: TickDelay) -> None:
+    delay.tick(time.monotonic())
     collector.tick(time.monotonic())
     fd_monitor.check(time.monotonic())
     pool.tick()
-    asyncio.get_running_loop().call_later(2 * YOUNG_INTERVAL_S, _tick, collector, fd_monitor, pool)
+    asyncio.get_running_loop().call_later(TICK_S, _tick, collector, fd_monitor, pool, delay)
 
 
 async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
@@ -382,7 +387,8 @@ async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     control.attach(lambda: (drained if stopped.is_set() else stopped).set(), proxy.services.reload)
     await proxy.listen()
     control.ready()
-    _tick(Collector(), FdMonitor(logger), proxy.services.pool)
+    long_steps.log_to(logger, f"proxy{worker.index}")
+    _tick(Collector(), FdMonitor(logger), proxy.services.pool, TickDelay(long_steps, TICK_S))
     await stopped.wait()
     if worker.config.drain_period_s and not drained.is_set():
         draining = proxy.spawn(proxy.drain())

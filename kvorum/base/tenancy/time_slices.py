@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from kvorum.base.runtime.long_steps import MIN_CAUSE_S, MIN_STEP_S, long_steps
 from kvorum.base.timers import CallSoon
 
 SLICE_S: Final = 0.002
@@ -38,15 +39,20 @@ class TimeSlices:
         share = self._waiting.popleft()
         if self._waiting:
             self._call_soon(self._run_next)
+        started = self.now()
         share.run_slice()
+        if (took_s := self.now() - started) > MIN_STEP_S:
+            long_steps.record(took_s)
 
 
 class TimeShare:
     """One tenant's work, which runs in order."""
 
-    __slots__ = ("_charged_at", "_is_active", "_now", "_queue", "_slices", "_used_s")
+    __slots__ = ("_charged_at", "_is_active", "_now", "_owner", "_queue", "_slices", "_used_s")
 
-    def __init__(self, slices: TimeSlices) -> None:
+    def __init__(self, slices: TimeSlices, **owner: object) -> None:
+        self._owner = owner
+        """The log fields that name the tenant in the warning about a long step."""
         self._slices = slices
         self._now = slices.now
         self._queue: deque[Steps] = deque()
@@ -67,6 +73,8 @@ class TimeShare:
         now, started = self._now(), max(started, self._charged_at)
         self._used_s = max(0.0, self._used_s - (started - self._charged_at) * QUIET_SHARE) + now - started
         self._charged_at = now
+        if now - started > MIN_CAUSE_S:
+            long_steps.attribute(**self._owner)
 
     def call(self, callback: Callable[[], None]) -> None:
         """`run` for a single step."""

@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
+from kvorum.base.runtime.long_steps import MIN_CAUSE_S
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.keyspaces.rate_shares import RateShares
@@ -47,7 +48,7 @@ from kvorum.node.apply.reads.records import ReplyBatch, is_valid_forward, iter_r
 from kvorum.node.apply.reads.shared_lists import MAX_FRONT_COPY_BYTES, MIN_BYTES
 from kvorum.node.apply.reads.sliced import ReadRequest, SlicedReads
 from kvorum.node.apply.reads.usage import read_usage
-from kvorum.node.apply.timing import ApplyTimer
+from kvorum.node.apply.timing import ApplyTimer, attribute_step_to
 from kvorum.node.links import ops
 from kvorum.node.links.frames import FORWARD, HEADER_BYTES, Frame, Process
 from kvorum.node.links.requests import (
@@ -329,6 +330,8 @@ class ReadDispatcher(SlicedReads):
                 self._serve_read(front, queued, sequence, op, flags, user, body, batch)
             offset = end
             before, now = now, self._now()
+            if now - before > MIN_CAUSE_S:
+                attribute_step_to(op)
             if may_wait:
                 shares.charge(keyspace, now - before)
                 if now - before >= TIME_BUDGET_S:

@@ -127,7 +127,7 @@ class Scopes:
         number = self._last_number = self._last_number + 1
         calls = KeyspaceCalls(self._calls, *address)
         member = replace(self.default.member, calls=calls, client_cert_auth=False, streams={}, metadata_cache={})
-        member.time_share = TimeShare(self._shared.time_slices)
+        member.time_share = TimeShare(self._shared.time_slices, keyspace_id=address[0])
         scope = Scope(self._shared, member, number, partial(self._send_to_watch, number, address[0].to_bytes(8)))
         scope.set_access(access)
         self._calls.windows.has_tenants = True

@@ -190,6 +190,7 @@ KVORUM_SERIES: Final = {
     *("kvorum_cluster_setting", "kvorum_member_setting", "kvorum_disk_full"),
     "kvorum_gc_collected_objects_total",
     "kvorum_log_dropped_lines_total",
+    "kvorum_longest_step_seconds",
     "kvorum_process_up",
     "kvorum_store_failing",
     "kvorum_keyspace_state",

@@ -13,6 +13,7 @@ import orjson
 import pytest
 
 from kvorum.base.runtime.lifeline import ControlMessage, Lifeline, encode
+from kvorum.base.telemetry.log import LogSettings
 from kvorum.base.telemetry.log_output import dropped_lines
 from kvorum.node.links.events import MarkerRequest, decode_request, encode_marker, encode_revision
 from kvorum.node.links.frames import HEADER_BYTES, SECTION, STATE_REQUEST, Frame, Kind, Process
@@ -34,7 +35,7 @@ class Member:
         self.apply = Links(run_dir, Process.APPLY, [Process.WATCH])
         self.front = Links(run_dir, Process.FRONT, [Process.WATCH])
         self.errors: list[BaseException] = []
-        config = SimpleNamespace(front_workers=1, zeromq_only=False)
+        config = SimpleNamespace(front_workers=1, log=LogSettings(), zeromq_only=False)
         child = SimpleNamespace(run_dir=run_dir, config=config, lifeline=self.lifeline, buffers={})
         self.thread = threading.Thread(target=self._run, args=(cast(ChildContext, child),))
         self.thread.start()
@@ -115,6 +116,7 @@ def test_event_from_apply_reaches_front_through_watch_process(member: Member) ->
         "etcd_debugging_mvcc_pending_events_total": 0,
         "kvorum_log_dropped_lines_total": dropped_lines(),  # of this process, so other tests count too
         "kvorum_gc_collected_objects_total": ANY,
+        "kvorum_longest_step_seconds": ANY,
     }
 
 

@@ -12,6 +12,7 @@ from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest, MemberListRequest, 
 from loadtest.harness.launcher import Kind
 from tests.calls import OK, Api
 from tests.differential.realm import Realm
+from tests.long_steps import WARNING
 from tests.servers import start, start_proxy
 from tests.waiting import DEADLINE_S, wait_for
 
@@ -36,7 +37,7 @@ def registered(realm):
 
 
 def warnings(proxy):
-    return [record for record in proxy.log_records() if record["level"] != "info"]
+    return [record for record in proxy.log_records() if record["level"] != "info" and record["msg"] != WARNING]
 
 
 def test_sync_and_registration_use_the_operator_login_and_clients_do_not(realm):

@@ -65,7 +65,8 @@ class TenantInput:
         """Counts a connection. None: the tenant is at its limit."""
         share = self._shares.get(tenant)
         if share is None:
-            share = self._shares[tenant] = InputShare(tenant, TimeShare(self._slices))
+            time = TimeShare(self._slices, tenant=getattr(tenant, "name", ""))
+            share = self._shares[tenant] = InputShare(tenant, time)
         elif share.connections >= self._max_connections(tenant):
             return None
         share.connections += 1

@@ -17,6 +17,7 @@ from time import monotonic
 from types import MappingProxyType
 from typing import Any, Final, cast
 
+from kvorum.base.runtime.long_steps import MIN_STEP_S, long_steps
 from kvorum.base.wire.admission.accounts import CONNECTION_BYTES, CONNECTIONS
 from kvorum.base.wire.admission.output import STALL_BYTES, Backlog
 from kvorum.base.wire.admission.pool import MIN_SEND_BUFFER_BYTES, MemoryPool
@@ -67,6 +68,8 @@ class Transports:
         started_at = monotonic()
         self.poller.dispatch(READS_PER_ITERATION)
         reading_s = monotonic() - started_at
+        if reading_s > MIN_STEP_S:
+            long_steps.record(reading_s)
         if reading_s > MAX_READING_S:
             self.read_bytes = max(MIN_READ_BYTES, self.read_bytes // 4)
         elif self.read_bytes < READ_BYTES and reading_s < MAX_READING_S / 4:

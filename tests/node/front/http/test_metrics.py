@@ -37,6 +37,7 @@ def sample_metrics() -> MetricValues:
         value: Any = histogram(series.name).snapshot() if series.type is SeriesType.HISTOGRAM else 1
         metrics[series.name] = [[["x"] * len(series.labels), value]] if series.labels else value
     del metrics["kvorum_process_up"]
+    metrics["kvorum_longest_step_seconds"] = 1  # the exporter adds its label
     return metrics
 
 
@@ -161,6 +162,13 @@ def test_unresponsive_process_is_marked_down_and_its_series_are_omitted() -> Non
     assert up == {"raft": 1, "apply": 0, "watch": 0, "front0": 1, "front1": 0}
     assert ("etcd_server_has_leader", ()) in page
     assert ("etcd_mvcc_put_total", ()) not in page
+
+
+def test_longest_step_is_exported_by_process_and_not_summed() -> None:
+    longest = "kvorum_longest_step_seconds"
+    page = samples(render({Process.APPLY: {longest: 0.25}, Process.FRONT + 1: {longest: 0.5}}, [], {}))
+    by_process = {dict(labels)["process"]: value for (name, labels), value in page.items() if name == longest}
+    assert by_process == {"apply": 0.25, "front1": 0.5}
 
 
 def test_rendering_undeclared_metric_raises() -> None:
