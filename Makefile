@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # The subcommands of `python -m loadtest` that are also targets.
 LOAD_TESTS = bench cutover fleet moves neighbours overload restarts soak stack standby
 
-.PHONY: FORCE $(LOAD_TESTS) backup dist test-dist speed docs reference run cluster tenants test test-full test-root test-kubernetes test-systemd lint types types-portable quick-tests proto loadtest crash damage sim upgrade test-lowest clean help
+.PHONY: FORCE $(LOAD_TESTS) backup dist test-dist speed docs reference run cluster tenants test test-full test-root test-kubernetes test-systemd lint types types-portable quick-tests proto loadtest worst-step crash damage sim upgrade test-lowest clean help
 
 MAIN_TARGETS = run cluster test docs dist clean
 TARGET_LINES = grep -E '^[a-z-]+:.*\#\#' $(MAKEFILE_LIST) | sed -E 's/:.*\#\# /\t/' | expand -t 16
@@ -113,8 +113,15 @@ docs: reference $(VENV)/installed-docs  ## build the searchable manual into site
 	$(BIN)/zensical build --clean --strict
 
 # `backup` is not in `make help`, where it would read as a command that makes one.
-$(LOAD_TESTS) backup: $(VENV)/installed-test-full
+$(filter-out neighbours,$(LOAD_TESTS)) backup: $(VENV)/installed-test-full
 	$(BIN)/python -m loadtest $@ $(if $(filter stack cutover,$@),$(if $(ETCD),--etcd $(ETCD))) $(ARGS)
+
+# The search also runs after a row has missed its bound.
+neighbours: $(VENV)/installed-test-full
+	$(BIN)/python -m loadtest neighbours $(ARGS); rows=$$?; $(if $(ARGS),,$(BIN)/python -m tests.worst_step &&) exit $$rows
+
+worst-step: $(VENV)/installed-test  ## a seeded search for the request with the longest step: ARGS='--seed 1 --seconds 120'
+	$(BIN)/python -m tests.worst_step $(ARGS)
 
 loadtest: $(VENV)/installed-test  ## a locust scenario against a temporary cluster: SCENARIO=mixed_kv USERS=20 DURATION=10s TARGET=member
 	$(BIN)/python -m loadtest scenario $(or $(SCENARIO),mixed_kv) --users $(or $(USERS),20) \
