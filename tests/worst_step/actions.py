@@ -9,7 +9,6 @@ from itertools import count as numbers
 from math import prod
 from typing import NamedTuple
 
-from kvorum.base.protocol.limits import DEFAULT_MAX_REQUEST_BYTES
 from kvorum.base.protocol.request_kinds import is_read_only
 from kvorum.node.links.requests import Op
 from kvorum.node.links.watches import Create
@@ -35,7 +34,9 @@ MAX_HISTORY_BYTES = 30 << 20
 MAX_REWRITES = 1_000_000
 """Each grant rewrites its role, so a history fills fewer roles the larger they are."""
 
-LARGEST_VALUE_BYTES = DEFAULT_MAX_REQUEST_BYTES - 1024
+LARGEST_VALUE_BYTES = 1535 << 10
+"""Just below the default of --max-request-bytes."""
+
 LEASE = 1
 TTL_S = 1_000_000
 NO_PASSWORD = {"no_password": True}
