@@ -480,8 +480,8 @@ class ReadDispatcher(SlicedReads):
 
     def _list_leases(self, read: ReadRequest) -> bytes | None:
         if len(read.keyspace.lessor) < steps.STEP_ROWS:
-            return steps.finish(queries.list_leases(read.keyspace))
-        self._queue_long_read(read, lambda: steps.ReadInSteps(queries.list_leases(read.keyspace)))
+            return steps.finish(queries.list_leases(read.keyspace, read.caller))
+        self._queue_long_read(read, lambda: steps.ReadInSteps(queries.list_leases(read.keyspace, read.caller)))
         return None
 
     def _read_v2(self, read: ReadRequest) -> bytes | None:

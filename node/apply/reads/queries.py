@@ -28,13 +28,15 @@ def with_header(read: ReadRequest, response: Message) -> bytes:
     return read.keyspace.store.header() + response.SerializeToString()
 
 
-def list_leases(keyspace: KeyspaceMachine) -> steps.Steps[list[bytes]]:
-    """The IDs of all leases known to this member (L18)."""
+def list_leases(keyspace: KeyspaceMachine, caller: bytes) -> steps.Steps[list[bytes]]:
+    """The IDs of all leases known to this member (L18). Raises ApiError unless `caller` may read all their keys."""
     pieces = [keyspace.store.header()]
     ids = yield from keyspace.lessor.list_in_steps()
     while True:
-        chunk = [LeaseStatus(ID=lease_id) for lease_id in islice(ids, steps.STEP_ROWS)]
-        pieces.append(LeaseLeasesResponse(leases=chunk).SerializeToString())
+        chunk = list(islice(ids, steps.STEP_ROWS))
+        if caller and keyspace.users.enabled:
+            keyspace.authorizer.check_lease_keys_readable(caller, chunk)
+        pieces.append(LeaseLeasesResponse(leases=[LeaseStatus(ID=lease_id) for lease_id in chunk]).SerializeToString())
         if len(chunk) < steps.STEP_ROWS:
             return pieces
         yield

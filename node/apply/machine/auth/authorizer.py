@@ -6,6 +6,7 @@ Permissions are evaluated when the request executes, identically on every member
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from itertools import islice
 from typing import Final, Protocol
 
 from kvorum import errors
@@ -13,7 +14,7 @@ from kvorum.base.protocol.intervals import Intervals
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.auth.permissions import Permissions
 from kvorum.node.apply.machine.auth.users import AuthStore
-from kvorum.node.apply.mvcc.steps import Steps, Work
+from kvorum.node.apply.mvcc.steps import STEP_ROWS, Steps, Work
 from kvorum.node.check import check_range
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links import watch_checks
@@ -95,7 +96,7 @@ class Authorizer:
                 caller, LeaseKeepAliveRequest.FromString(body).ID
             ),
             Op.LEASE_TIME_TO_LIVE: self._check_time_to_live,
-            Op.LEASE_LEASES: lambda caller, _body: self._check_lease_keys_readable(caller, leases.ids()),
+            Op.LEASE_LEASES: self._check_first_leases,
             Op.ALARM: self._check_alarm,
             Op.USER_GET: self._check_user_get,
             Op.ROLE_GET: self._check_role_get,
@@ -218,9 +219,14 @@ class Authorizer:
 
     def _check_time_to_live(self, caller: bytes, body: bytes) -> None:
         request = LeaseTimeToLiveRequest.FromString(body)
-        self._check_lease_keys_readable(caller, (request.ID,) if request.keys else ())
+        self.check_lease_keys_readable(caller, (request.ID,) if request.keys else ())
 
-    def _check_lease_keys_readable(self, caller: bytes, lease_ids: Iterable[int]) -> None:
+    def _check_first_leases(self, caller: bytes, _body: bytes) -> None:
+        """Checks as many leases as fit in a step. `list_leases` checks each lease that it returns."""
+        self.check_lease_keys_readable(caller, islice(self._leases.ids(), STEP_ROWS))
+
+    def check_lease_keys_readable(self, caller: bytes, lease_ids: Iterable[int]) -> None:
+        """Raises ApiError unless the caller may read all keys of these leases."""
         self._users.check_user(caller)
         for lease_id in lease_ids:
             if self._leases.keys_of(lease_id):
