@@ -62,7 +62,7 @@ SORT: Final = text(
     values=("name", "size", "quota", "load"),
 )
 YES: Final = switch("yes", "Do not ask for confirmation.")
-DISABLE_AUTH: Final = switch("disable-auth", "Allow a restore to a time before authentication was enabled.")
+DISABLE_AUTH: Final = switch("disable-auth", "Allow a restore of data without authentication where it is expected.")
 _SNAPSHOT_FILE_FLAGS: Final = (
     text("from-keyspace", 'Named keyspace to take from a cluster snapshot; "-" is its default keyspace.'),
     IMPORT_RATE,

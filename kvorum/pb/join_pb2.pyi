@@ -14,7 +14,7 @@ class JoinStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class JoinStatus(_message.Message):
-    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "instance", "can_restore", "staging", "replaces_etcd", "etcd", "leader", "members", "removed", "still_needed", "unstarted", "lacks_second_voter")
+    __slots__ = ("id", "name", "peer_urls", "listed_urls", "cluster_id", "agreed_cluster_id", "instance", "can_restore", "staging", "replaces_etcd", "etcd", "enables_auth", "leader", "members", "removed", "still_needed", "unstarted", "lacks_second_voter")
     ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
@@ -26,6 +26,7 @@ class JoinStatus(_message.Message):
     STAGING_FIELD_NUMBER: _ClassVar[int]
     REPLACES_ETCD_FIELD_NUMBER: _ClassVar[int]
     ETCD_FIELD_NUMBER: _ClassVar[int]
+    ENABLES_AUTH_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_FIELD_NUMBER: _ClassVar[int]
@@ -43,13 +44,14 @@ class JoinStatus(_message.Message):
     staging: StagingStatus
     replaces_etcd: bool
     etcd: EtcdCopy
+    enables_auth: bool
     leader: int
     members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
     removed: _containers.RepeatedScalarFieldContainer[int]
     still_needed: _containers.RepeatedScalarFieldContainer[int]
     unstarted: _containers.RepeatedScalarFieldContainer[int]
     lacks_second_voter: bool
-    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., instance: _Optional[int] = ..., can_restore: _Optional[bool] = ..., staging: _Optional[_Union[StagingStatus, _Mapping[str, object]]] = ..., replaces_etcd: _Optional[bool] = ..., etcd: _Optional[_Union[EtcdCopy, _Mapping[str, object]]] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., still_needed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ..., lacks_second_voter: _Optional[bool] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., name: _Optional[str] = ..., peer_urls: _Optional[_Iterable[str]] = ..., listed_urls: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., agreed_cluster_id: _Optional[int] = ..., instance: _Optional[int] = ..., can_restore: _Optional[bool] = ..., staging: _Optional[_Union[StagingStatus, _Mapping[str, object]]] = ..., replaces_etcd: _Optional[bool] = ..., etcd: _Optional[_Union[EtcdCopy, _Mapping[str, object]]] = ..., enables_auth: _Optional[bool] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping[str, object]]]] = ..., removed: _Optional[_Iterable[int]] = ..., still_needed: _Optional[_Iterable[int]] = ..., unstarted: _Optional[_Iterable[int]] = ..., lacks_second_voter: _Optional[bool] = ...) -> None: ...
 
 class AgreeRequest(_message.Message):
     __slots__ = ("members", "previous_cluster_id", "restore")
@@ -192,20 +194,22 @@ class UploadRequest(_message.Message):
     def __init__(self, cluster_id: _Optional[int] = ..., offset: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class RestoreResponse(_message.Message):
-    __slots__ = ("cluster_id", "received_bytes", "restored_bytes", "is_committed", "etcd", "source_name")
+    __slots__ = ("cluster_id", "received_bytes", "restored_bytes", "is_committed", "etcd", "source_name", "members_enabling_auth")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
     RESTORED_BYTES_FIELD_NUMBER: _ClassVar[int]
     IS_COMMITTED_FIELD_NUMBER: _ClassVar[int]
     ETCD_FIELD_NUMBER: _ClassVar[int]
     SOURCE_NAME_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_ENABLING_AUTH_FIELD_NUMBER: _ClassVar[int]
     cluster_id: int
     received_bytes: int
     restored_bytes: int
     is_committed: bool
     etcd: EtcdCopy
     source_name: str
-    def __init__(self, cluster_id: _Optional[int] = ..., received_bytes: _Optional[int] = ..., restored_bytes: _Optional[int] = ..., is_committed: _Optional[bool] = ..., etcd: _Optional[_Union[EtcdCopy, _Mapping[str, object]]] = ..., source_name: _Optional[str] = ...) -> None: ...
+    members_enabling_auth: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster_id: _Optional[int] = ..., received_bytes: _Optional[int] = ..., restored_bytes: _Optional[int] = ..., is_committed: _Optional[bool] = ..., etcd: _Optional[_Union[EtcdCopy, _Mapping[str, object]]] = ..., source_name: _Optional[str] = ..., members_enabling_auth: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StagingStatus(_message.Message):
     __slots__ = ("received_bytes", "restored_bytes", "is_ready", "error")

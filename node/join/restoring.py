@@ -34,7 +34,7 @@ def restore(member: WaitingMember, request: RestoreRequest) -> Steps[RestoreResp
         if request.cluster_id not in (0, status.agreed_cluster_id):
             raise rejection(f"another `cluster init` has replaced this one at {status.name}")
     if not request.HasField("plan"):
-        return RestoreResponse()
+        return RestoreResponse(members_enabling_auth=sorted(one.name for one in candidates if one.enables_auth))
     if request.from_etcd:
         return (yield from _restore_etcd(candidates, request.plan))
     return (yield from _advance(candidates, request.plan))

@@ -102,6 +102,7 @@ def wait_for_identity(
         files.has_new_cluster_defaults(),
         quota_flag(config),
         partial(etcd_copy.read_summary, config.data_dir) if etcd_copy.exists(config.data_dir) else None,
+        config.enable_auth,
     )
     steps = StepLog.open(config, log)
     try:

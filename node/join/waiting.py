@@ -91,6 +91,7 @@ class Settings(NamedTuple):
     quota_flag: int = NO_FLAG
     read_etcd_copy: Callable[[], EtcdCopy | None] | None = None
     """Set if the member replaces etcd. It returns None while the copy is unusable."""
+    enables_auth: bool = False
 
 
 class Candidate(NamedTuple):
@@ -205,6 +206,7 @@ class WaitingMember:
         status.instance, status.can_restore = self._instance, True
         if isinstance(state, Candidate) and self.identity is None:
             status.id, status.agreed_cluster_id = state.id, state.agreed_cluster_id
+            status.enables_auth = settings.enables_auth
             if settings.read_etcd_copy:
                 status.MergeFrom(JoinStatus(replaces_etcd=True, etcd=settings.read_etcd_copy()))
         else:

@@ -43,7 +43,9 @@ def snapshot(tmp_path):
 def test_restore_keeps_the_sources_lack_of_authentication_and_retention(tmp_path, snapshot):
     with machines(tmp_path, 1, INSTALLED) as cluster:
         launch(cluster)
-        result = restore(cluster, f"--from={snapshot}")
+        errors = restore(cluster, f"--from={snapshot} --yes", 1)
+        assert f"despite --enable-auth of {cluster.members[0].name}" in errors and "Nothing was changed" in errors
+        result = restore(cluster, f"--from={snapshot} --disable-auth")
         assert result["created"] and 0 < clock_revision(time.time_ns() // 10**6) - result["revision"] < 10**9
         assert ["authentication" in result["warnings"][0], "retention" in result["warnings"][1]] == [True, True]
         with Client(cluster.members[0].endpoint, tls=cluster.issue("app"), timeout=DEADLINE_S) as db:
@@ -66,9 +68,9 @@ def test_three_members_get_keyspaces_and_settings_and_a_replaced_one_enables_not
         snapshot = save(source.address, tmp_path / "snapshot.db")
     with machines(tmp_path, 3, INSTALLED) as cluster:
         launch(cluster)
-        errors = restore(cluster, f"--from={snapshot}", 1)
+        errors = restore(cluster, f"--from={snapshot} --disable-auth", 1)
         assert "These keyspaces become active: shop" in errors and "nothing was changed" in errors
-        first = restore(cluster, f"--from={snapshot} --yes")
+        first = restore(cluster, f"--from={snapshot} --disable-auth --yes")
         assert first["activated"] == ["shop"] and len(cluster.voters()) == 3
         shop = json.loads(cluster.ctl("--keyspace=shop get k -w json"))
         assert shop["count"] == 1 and 0 < shop["header"]["revision"] - first["revision"] < 10**9
@@ -84,7 +86,7 @@ def test_three_members_get_keyspaces_and_settings_and_a_replaced_one_enables_not
             member.kill()
             member.wipe()
         launch(cluster)
-        second = restore(cluster, f"--from={snapshot} --activate=false")
+        second = restore(cluster, f"--from={snapshot} --disable-auth --activate=false")
         assert second["revision"] > first["revision"] and second["cluster_id"] != first["cluster_id"]
         assert restore(cluster, f"--from={snapshot} --yes")["activated"] == ["shop"]
 

@@ -83,10 +83,10 @@ class WaitingMembers:
                     log(f"Retrying: {reported}")
             await asyncio.sleep(POLL_S)
 
-    async def require_empty(self) -> None:
+    async def require_empty(self) -> RestoreResponse:
         """Raises as `call` unless all members wait without data."""
         try:
-            await self.call(RESTORE, RestoreRequest())
+            return await self.call(RESTORE, RestoreRequest())
         except ClusterRuns:
             log("A member has data already, so nothing is restored. Checking whether that is from this source")
             raise
@@ -124,9 +124,10 @@ async def restore(context: OperatorContext) -> None:
         source_id = sha256(source.identity() + bytes([flags["replica"], flags["keep-revision"]])).digest()
         is_new = False
         try:
-            await waiting.require_empty()
+            candidates = await waiting.require_empty()
             async with source.open() as snapshot:
                 contents = snapshot.inspect(has_checksum=not flags["skip-hash-check"])
+                _require_requested_auth(context, contents, candidates.members_enabling_auth)
                 plan = _plan(context, snapshot, contents, source_id)
                 await _confirm_omissions(context, snapshot.omissions)
                 await _confirm_contents(context, contents)
@@ -171,6 +172,19 @@ def _check_flags(context: OperatorContext) -> None:
             raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
     if flags["keep-leases"] and not flags["activate"]:
         raise CommandFailed("--keep-leases is only for keyspaces that are activated", EXIT_BAD_ARGUMENTS)
+
+
+def _require_requested_auth(context: OperatorContext, contents: Contents, members: Sequence[str]) -> None:
+    """Raises CommandFailed if these members' --enable-auth would have no effect, unless a flag allows it.
+
+    A replica is exempt, because it follows its source's authentication.
+    """
+    if members and not (contents.has_auth or context.flags["replica"] or context.flags["disable-auth"]):
+        raise CommandFailed(
+            f"the source has no authentication, so the cluster would have none, despite --enable-auth of "
+            f"{', '.join(members)}",
+            hint="Nothing was changed. To accept that, add --disable-auth, and enable it afterwards.",
+        )
 
 
 def _plan(context: OperatorContext, snapshot: Snapshot, contents: Contents, source_id: bytes) -> RestorePlan:

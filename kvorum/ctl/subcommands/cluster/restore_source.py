@@ -29,7 +29,7 @@ from kvorum.tools.backup.layout import keyspace_label
 from kvorum.tools.backup.moment import State
 from kvorum.tools.backup.reader import Backup, Moment, Omission, Target
 
-BACKUP_FLAGS: Final = ("to-time", "to-revision", "encryption-key-file", "allow-incomplete", "disable-auth")
+BACKUP_FLAGS: Final = ("to-time", "to-revision", "encryption-key-file", "allow-incomplete")
 
 
 class Contents(NamedTuple):
