@@ -19,7 +19,7 @@ from kvorum.base.wire.admission.output import Backlog
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.exchange import Exchange, field_value
-from kvorum.base.wire.transport.socket_transport import READ_BYTES
+from kvorum.base.wire.transport.read_limits import READ_BYTES
 
 PIECE_BYTES: Final = 32 << 10
 """A larger body is written as the client reads it, so that many watchers of a large event share one copy."""

@@ -12,7 +12,8 @@ from select import EPOLLERR, EPOLLIN, EPOLLOUT
 from typing import NamedTuple
 
 from kvorum.base.wire.admission.pool import MemoryPool
-from kvorum.base.wire.transport.socket_transport import READ_BYTES, SocketTransport, Transports
+from kvorum.base.wire.transport.read_limits import READ_BYTES, ReadLimits
+from kvorum.base.wire.transport.socket_transport import SocketTransport, Transports
 from tests.sim.clock import Scheduler
 from tests.sim.proxy.certificates import Certificate
 
@@ -188,7 +189,7 @@ class _OneTransport(Transports):
     def __init__(self, sock: _Socket, pool: MemoryPool | None) -> None:
         self.loop, self.poller = sock.loop, sock
         self.pool = pool or MemoryPool(self.loop.call_later, self.loop.time, is_limited=False)
-        self.read_buffer, self.read_bytes = _READ_BUFFER, READ_BYTES
+        self.read_buffer, self.read_limits = _READ_BUFFER, ReadLimits()
         self.open, self.eventual_bytes = set(), 0
         self._is_closing = False
 

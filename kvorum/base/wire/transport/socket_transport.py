@@ -25,19 +25,11 @@ from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.limits import KIB
 from kvorum.base.wire.transport.linger import kernel_output_bytes
 from kvorum.base.wire.transport.poller import Poller
+from kvorum.base.wire.transport.read_limits import READ_BYTES, ReadLimits
 from kvorum.base.wire.transport.sockets import discard_output_on_close
 
 if sys.platform == "linux":  # Elsewhere, `kvorumctl console` imports this module but uses asyncio's transports.
     from select import EPOLLERR, EPOLLIN, EPOLLOUT
-
-READS_PER_ITERATION: Final = 256
-"""Established connections that are served in one loop iteration. The others are next in line."""
-
-READ_BYTES: Final = 256 * KIB
-MIN_READ_BYTES: Final = 8 * KIB
-MAX_READING_S: Final = 0.05
-"""Reads get smaller while those of one iteration take longer. Otherwise each iteration of an overloaded server would
-take longer than the last one, and the responses that wait for the next one would be late."""
 
 CHUNK_BYTES: Final = 128 * KIB
 """Output is encrypted this much at a time, which bounds the private copy that a slow reader holds."""
@@ -58,7 +50,7 @@ class Transports:
         self.pool = pool or MemoryPool(self.loop.call_later, self.loop.time, is_limited=False)
         self.poller = Poller(self._on_ready)
         self.read_buffer = memoryview(bytearray(READ_BYTES))
-        self.read_bytes = READ_BYTES
+        self.read_limits = ReadLimits()
         self.open: set[SocketTransport] = set()
         self.eventual_bytes = 0
         """Their memory once each TLS client has a watch and a lease. The pings of gateways never grow."""
@@ -66,14 +58,11 @@ class Transports:
 
     def _on_ready(self) -> None:
         started_at = monotonic()
-        self.poller.dispatch(READS_PER_ITERATION)
+        self.poller.dispatch(self.read_limits.reads)
         reading_s = monotonic() - started_at
         if reading_s > MIN_STEP_S:
             long_steps.record(reading_s)
-        if reading_s > MAX_READING_S:
-            self.read_bytes = max(MIN_READ_BYTES, self.read_bytes // 4)
-        elif self.read_bytes < READ_BYTES and reading_s < MAX_READING_S / 4:
-            self.read_bytes *= 2
+        self.read_limits.adapt(reading_s)
 
     def add(self, transport: SocketTransport) -> None:
         self.open.add(transport)
@@ -323,7 +312,7 @@ class SocketTransport(asyncio.Transport):
             if events != EPOLLOUT and self._events & EPOLLIN:
                 buffer = self._transports.read_buffer
                 try:
-                    size = self._sock.recv_into(buffer, self._transports.read_bytes)
+                    size = self._sock.recv_into(buffer, self._transports.read_limits.read_bytes)
                 except BlockingIOError:
                     return
                 if size:
