@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from functools import partial
+from math import inf
 from typing import Final, Protocol
 
 from google.protobuf.message import DecodeError
@@ -24,8 +25,9 @@ from kvorum.base.protocol.ranges import FROM_KEY, has_range_end
 from kvorum.base.runtime.memory import shares
 from kvorum.base.timers import Timer
 from kvorum.base.wire.grpc.calls import Fields
-from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code
+from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER, Code, Status
 from kvorum.pb.rpc_pb2 import RangeRequest, ResponseHeader
+from kvorum.proxy.cache.read_window import ReadWindow
 from kvorum.proxy.callers.checks import credentials_of, permission_check_txn
 from kvorum.proxy.callers.resolver import Caller
 from kvorum.proxy.forward.terms import header_field_of
@@ -134,8 +136,11 @@ class _Waiter:
 class SharedList:
     """The calls of one tenant and namespace with the same request."""
 
-    def __init__(self, hub: WatchHub, tenant: Hashable | None, request: bytes, connection: int) -> None:
+    def __init__(
+        self, hub: WatchHub, window: ReadWindow, tenant: Hashable | None, request: bytes, connection: int
+    ) -> None:
         self._hub = hub
+        self._window = window
         self._pool = hub.pools.lists.share_of(tenant)
         self._request = request
         self._connection = connection
@@ -146,7 +151,9 @@ class SharedList:
         self.is_recent = True
         self._queue: list[_Waiter] = []
         self._reading: list[_Waiter] | None = None
-        """The calls that share the read in flight, its sender first; empty while the member's version is queried."""
+        """The calls that share the read in flight, its sender first; empty while the member's version is queried, or
+        the read waits for the window."""
+        self._sent_at = 0.0
         self._endpoint_changes = 0
         """The hub's count when that read was sent."""
         self._checks: dict[Fields, list[_Waiter]] = {}
@@ -163,6 +170,11 @@ class SharedList:
         else:
             self._admit(_Waiter(call))
             self._read_next()
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether all calls that wait for the next read have ended, as the window's queue asks."""
+        return all(waiter.call.is_closed for waiter in self._queue)
 
     def close(self) -> None:
         """Waiting calls still complete."""
@@ -188,9 +200,16 @@ class SharedList:
             self._reading = []
             version.fetch(credentials_of((accepted or self._queue[0].call.caller).metadata), self._on_version)
             return
-        waiters, self._queue = _open(self._queue), []
-        if not waiters:
+        self._queue = _open(self._queue)
+        if not self._queue:
             return
+        if not self._window.has_capacity():
+            self._reading = []
+            self._window.queue.add(self._on_turn, inf, self)
+            return
+        self._window.enter()
+        self._sent_at = self._hub.now()
+        waiters, self._queue = self._queue, []
         # A caller that has passed a check cannot make the read fail for lack of permission.
         waiters.sort(key=lambda waiter: not waiter.has_failed)
         can_share = version.has_ordered_progress and not self._is_too_large
@@ -204,6 +223,10 @@ class SharedList:
         for waiter in () if can_share else waiters[1:]:
             waiter.call.forward()
 
+    def _on_turn(self, _error: Status | None) -> None:
+        self._reading = None
+        self._read_next()
+
     def _on_version(self) -> None:
         self._reading = None
         self._read_next(may_query_version=False)
@@ -212,6 +235,7 @@ class SharedList:
         """The sender has its response, which is these pieces; none after an error, or if it is too large."""
         assert self._reading
         sender, *others = self._reading
+        self._window.leave(self._hub.now() - self._sent_at, sender.call.timeout_s, is_complete=bool(pieces))
         self._reading = None
         caller = sender.call.caller
         self._is_too_large = is_too_large or sum(map(len, pieces)) > max_response_bytes()
@@ -352,6 +376,8 @@ class SharedLists:
         self._lists: dict[Hashable, dict[tuple[bytes, bool, bytes], SharedList]] = {}
         """By tenant, and then by namespace, require-leader and upstream request, the least recently used first. A call
         that requires a leader must not wait behind one that waits for an election (WP10)."""
+        self._windows: dict[Hashable, dict[tuple[bool, bool], ReadWindow]] = {}
+        """By tenant, and then by require-leader and consistency, so that no list waits for those that cannot finish."""
         self._count = 0
         self._timer: Timer | None = None
 
@@ -364,9 +390,7 @@ class SharedLists:
         lists = self._lists.setdefault(caller.tenant, {})
         key = (caller.prefix, caller.hasleader, request)
         self._count += key not in lists
-        shared = lists[key] = (
-            lists.pop(key) if key in lists else SharedList(self._hub, caller.tenant, request, connection)
-        )
+        shared = lists[key] = lists.pop(key) if key in lists else self._new_list(caller, request, connection)
         if self._count > MAX_LISTS:
             tenant, lists = max(self._lists.items(), key=lambda item: len(item[1]))
             self._remove(tenant, next(iter(lists)))
@@ -374,11 +398,19 @@ class SharedLists:
             self._timer = self._hub.call_later(IDLE_S, self._sweep)
         shared.add(call, connection)
 
+    def _new_list(self, caller: Caller, request: bytes, connection: int) -> SharedList:
+        windows = self._windows.setdefault(caller.tenant, {})
+        kind = (caller.hasleader, _is_serializable(request))
+        if kind not in windows:
+            windows[kind] = ReadWindow(self._hub.call_soon, self._hub.call_later)
+        return SharedList(self._hub, windows[kind], caller.tenant, request, connection)
+
     def stop(self) -> None:
         """Releases the retained responses."""
         if self._timer is not None:
             self._timer.cancel()
         by_tenant, self._lists, self._count, self._timer = self._lists, {}, 0, None
+        self._windows.clear()
         for lists in by_tenant.values():
             for shared in lists.values():
                 shared.close()
@@ -388,6 +420,7 @@ class SharedLists:
         self._count -= 1
         if not self._lists[tenant]:
             del self._lists[tenant]
+            del self._windows[tenant]
         shared.close()
 
     def _sweep(self) -> None:
@@ -408,6 +441,13 @@ def _parse_result(response: bytes) -> _Result | None:
     except DecodeError:
         return None
     return result if result.revision else None
+
+
+def _is_serializable(request: bytes) -> bool:
+    try:
+        return RangeRequest.FromString(request).serializable
+    except DecodeError:
+        return False  # the member reports it
 
 
 def _open(waiters: list[_Waiter]) -> list[_Waiter]:

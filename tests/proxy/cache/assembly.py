@@ -154,12 +154,13 @@ class ListWorld(ProxyWorld):
         token: str,
         tenant: Tenant | None = None,
         on_done: Callable[[ListClient], None] = lambda _: None,
+        timeout_s: float | None = None,
         **fields: Any,
     ) -> ListClient:
         """Each token has a connection of its own."""
         client = ListClient(token, on_done)
         caller = Caller(token, False, encode_metadata({"token": token}), tenant and tenant.namespace, tenant)
-        head: Any = SimpleNamespace(caller=caller, timeout_s=None)
+        head: Any = SimpleNamespace(caller=caller, timeout_s=timeout_s)
         self._handle(client, head, RangeRequest(**PREFIX | fields).SerializeToString())
         return client
 
