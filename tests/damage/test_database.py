@@ -8,15 +8,17 @@ import pytest
 
 from kvorum.base.runtime.memory import shares
 from kvorum.node.apply.host.checkpoint_info import read_in_subprocess
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import NEIGHBOUR_SKIPS, Database
 from kvorum.node.apply.mvcc.errors import ReadFailed, is_corruption
+from kvorum.node.apply.mvcc.scans import BoundedScan, read_known_rows
 from tests.damage.faults import fingerprint, flip_bit, largest_sst
 
 ROWS = [(b"c%04d" % number, b"<%d>" % number * 50) for number in range(1000)]
+KEYS = [row[1:] for row, _ in ROWS]
 
 
 def seek(database):
-    seeker = database.seeker()
+    seeker = database.seeker(NEIGHBOUR_SKIPS)
     seeker.seek(b"c0500")
     return seeker.valid()
 
@@ -25,9 +27,15 @@ READS = {
     "get": lambda database: database.get(b"c0500"),
     "get_many": lambda database: database.get_many([b"c0001", b"c0500"]),
     "seeker": seek,
+    "bounded": lambda database: BoundedScan(database, b"c", b"d").take(2000),
+    "bounded, descending": lambda database: BoundedScan(database, b"c", b"d", reverse=True).take(2000),
+    "known": lambda database: list(read_known_rows(database, b"c", KEYS, KEYS[0], KEYS[-1])),
+    "known, descending": lambda database: list(
+        read_known_rows(database, b"c", KEYS[::-1], KEYS[0], KEYS[-1], reverse=True)
+    ),
     **{
         name: lambda database, name=name: list(getattr(database, name)(b"c", b"d"))
-        for name in ("scan", "scan_values", "scan_reverse", "scan_committed", "keys")
+        for name in ("scan", "scan_committed", "keys")
     },
 }
 

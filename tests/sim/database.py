@@ -10,13 +10,11 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from operator import itemgetter
 from random import Random
 from typing import Any, Protocol
 
 from kvorum.node.apply.mvcc.blob_index import BlobIndex
-from kvorum.node.apply.mvcc.database import Cursor, Database
-from kvorum.node.apply.mvcc.iterators import overlay
+from kvorum.node.apply.mvcc.database import ROWS_END, Cursor, Database
 from kvorum.node.apply.mvcc.store_files import BlobUsage, TableUsage
 
 _Rows = dict[bytes, bytes]
@@ -41,15 +39,16 @@ class _View:
 class _Seeker:
     """A raw iterator of rocksdict."""
 
-    def __init__(self, view: _View) -> None:
+    def __init__(self, view: _View, end: bytes) -> None:
         self._view = view
+        self._end_index = bisect_left(view.keys, end)
         self._index = -1
 
     def seek(self, row: bytes) -> None:
         self._index = bisect_left(self._view.keys, row)
 
     def seek_for_prev(self, row: bytes) -> None:
-        self._index = bisect_right(self._view.keys, row) - 1
+        self._index = min(bisect_right(self._view.keys, row), self._end_index) - 1
 
     def next(self) -> None:
         self._index += 1
@@ -58,13 +57,16 @@ class _Seeker:
         self._index -= 1
 
     def valid(self) -> bool:
-        return 0 <= self._index < len(self._view.keys)
+        return 0 <= self._index < self._end_index
+
+    def is_in_gap(self) -> bool:
+        return False
 
     def key(self) -> bytes | None:
         return self._view.keys[self._index] if self.valid() else None
 
-    def value(self) -> bytes:
-        return self._view.rows[self._view.keys[self._index]]
+    def value(self) -> bytes | None:
+        return self._view.rows[self._view.keys[self._index]] if self.valid() else None
 
 
 class DatabaseFiles:
@@ -170,14 +172,6 @@ class SimulatedDatabase(Database):
     def get_many(self, rows: list[bytes]) -> list[bytes | None]:
         return [self.get(row) for row in rows]
 
-    def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        return map(itemgetter(1), self.scan(start, end))
-
-    def scan_reverse(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        rows = reversed(list(self.scan_committed(start, end)))
-        changed = sorted((item for item in self.pending.items() if start <= item[0] < end), reverse=True)
-        return overlay(rows, changed, reverse=True)
-
     def scan_committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         view = self._snapshot_view()
         rows = view.rows
@@ -186,8 +180,8 @@ class SimulatedDatabase(Database):
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         return self._snapshot_view().between(start, end)
 
-    def seeker(self) -> Any:
-        return _Seeker(self._snapshot_view())
+    def seeker(self, max_skipped: int, end: bytes = ROWS_END) -> Any:
+        return _Seeker(self._snapshot_view(), end)
 
     # writing
 

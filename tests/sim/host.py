@@ -15,7 +15,7 @@ from kvorum.node.apply.host.checkpoint_info import CheckpointInfo
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.host.snapshot_install import install_snapshot, remove_outgoing
 from kvorum.node.apply.machine.lessor import Lessor
-from kvorum.node.apply.mvcc.database import Cursor, Database
+from kvorum.node.apply.mvcc.database import ANY_SKIPS, Cursor, Database
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.mvcc.state import Event as StoreEvent
 from kvorum.node.apply.mvcc.steps import Reply
@@ -191,7 +191,9 @@ class SimulatedBackup:
     def result(self) -> bytes:
         file, source = BytesIO(), self._source
         database = (
-            SimulatedDatabase(self._files.open(source)) if isinstance(source, str) else DatabaseView(source.seeker())
+            SimulatedDatabase(self._files.open(source))
+            if isinstance(source, str)
+            else DatabaseView(source.seeker(ANY_SKIPS))
         )
         write_store(file, database, self._keyspace_id)
         self._files.write(self._path, file.getvalue())

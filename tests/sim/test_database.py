@@ -10,7 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.node.apply.mvcc.database import Cursor, Database, Position
+from kvorum.node.apply.mvcc.database import ANY_SKIPS, Cursor, Database, Position
+from kvorum.node.apply.mvcc.scans import BoundedScan
 from tests.seeds import rounds
 from tests.sim.database import DatabaseFiles, SimulatedDatabase
 
@@ -28,7 +29,7 @@ STEPS = st.lists(
 
 def read_all_ways(database: Database, start: bytes, end: bytes) -> list[object]:
     """The results of every read method for a range."""
-    seeker = database.seeker()
+    seeker = database.seeker(ANY_SKIPS)
     seeker.seek(start)
     sought = []
     while seeker.valid():
@@ -43,8 +44,8 @@ def read_all_ways(database: Database, start: bytes, end: bytes) -> list[object]:
     rows = [start, end, b"ab", b"none"]
     return [
         list(database.scan(start, end)),
-        list(database.scan_values(start, end)),
-        list(database.scan_reverse(start, end)),
+        BoundedScan(database, start, end).take(1000),
+        BoundedScan(database, start, end, reverse=True).take(1000),
         list(database.scan_committed(start, end)),
         list(database.keys(start, end)),
         sought,

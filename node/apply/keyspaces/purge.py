@@ -13,10 +13,11 @@ from kvorum.node.apply.maintenance.scheduler import BackgroundJob
 from kvorum.node.apply.mvcc.database import ROWS_END
 from kvorum.node.apply.mvcc.errors import is_database_error
 from kvorum.node.apply.mvcc.prefixed import prefix_of
+from kvorum.node.apply.mvcc.scans import BoundedScan
 
 SLICE_BYTES: Final = 1 << 20
-ROW_BYTES: Final = 1024
-"""A slice takes about 2 ms; each row is charged this much on top of its value, which the iterator reads."""
+SLICE_ROWS: Final = 1000
+"""A slice takes about 2 ms. The iterator also reads the values."""
 
 PAUSE_S: Final = 0.004
 RETRY_S: Final = 60.0
@@ -30,6 +31,7 @@ class Purger(BackgroundJob):
         self._logger = logger
         self._queue = deque(stored_ids(self._database, PURGING))
         self._position = b""
+        self._scan: BoundedScan | None = None
         self._next_at = 0.0
 
     def on_keyspace_deleted(self, keyspace: NamedKeyspace) -> None:
@@ -56,15 +58,16 @@ class Purger(BackgroundJob):
 
     def _delete_slice(self, keyspace_id: int) -> None:
         prefix = prefix_of(keyspace_id)
-        rows = []
-        size_bytes = 0
-        for row, value in self._database.scan_committed(self._position or prefix, prefix + ROWS_END):
-            rows.append(row)
-            size_bytes += len(value) + ROW_BYTES
-            if size_bytes >= SLICE_BYTES:
-                break
-        self._database.write_unbatched((row, None) for row in rows or [keyspace_row(keyspace_id)])
-        self._position = rows[-1] if rows else b""
-        if not rows:
+        scan = self._scan or BoundedScan(self._database, self._position or prefix, prefix + ROWS_END, committed=True)
+        self._scan = None  # after an error, the next slice starts again at the position
+        rows = [row for row, _ in scan.take(SLICE_ROWS, SLICE_BYTES)]
+        scan.release()
+        if scan.is_done:
+            rows.append(keyspace_row(keyspace_id))
+        self._database.write_unbatched((row, None) for row in rows)
+        if scan.is_done:
+            self._position = b""
             self._queue.popleft()
             self._keyspaces.reclaims += 1
+        else:
+            self._scan, self._position = scan, rows[-1] if rows else self._position

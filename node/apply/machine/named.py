@@ -198,7 +198,6 @@ class NamedKeyspace(KeyspaceMachine):
         self.is_deleted = True
         self._owner.remove(self)
         self._context.notify_fronts(ACCESS.pack(False, DELETED) + self.address)
-        self.store.compaction.release()
         self.handlers.clear()
         self.authorizer.close()
         self.users.close()

@@ -151,7 +151,3 @@ class Compactions(BackgroundJob):
                 self._queue[keyspace] = compactor
                 self._next_at = due_at
             self.keyspaces.reclaims += keyspace.store.compaction.is_idle
-
-    def close(self) -> None:
-        for keyspace in self._queue:
-            keyspace.store.compaction.release()

@@ -11,12 +11,11 @@ scan once it has cost as much.
 
 from collections import deque
 from collections.abc import Iterable, Sequence
-from itertools import islice
 from math import inf
 from struct import Struct
 from typing import Final, NamedTuple
 
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import NEIGHBOUR_SKIPS, Database
 from kvorum.node.apply.mvcc.errors import ReadFailed
 from kvorum.node.apply.mvcc.hashing import HashRun, KeyValueHash
 from kvorum.node.apply.mvcc.message import encode_tombstone, key_of
@@ -33,6 +32,7 @@ from kvorum.node.apply.mvcc.rows import (
     main_revision_of,
     versions_prefix,
 )
+from kvorum.node.apply.mvcc.scans import BoundedScan
 from kvorum.node.apply.mvcc.state import Pin
 
 # Limit on retained hashes and on queued compactions. In a full queue, a new compaction replaces the last.
@@ -41,6 +41,8 @@ _MAX_QUEUED: Final = 16
 
 SCAN_FACTOR: Final = 10
 """Walking one history row costs about as much as scanning this many rows of the versions table."""
+
+_NO_ROW: Final[tuple[bytes, bytes]] = (b"", b"")
 
 _SCHEDULED: Final = Struct(">q")
 _FINISHED: Final = Struct(">qQ")
@@ -72,6 +74,8 @@ class Compaction:
         self._queue: deque[_Target] = deque()
         self._hash_run: HashRun | None = None
         self._position: bytes | None = None
+        self._scan: BoundedScan | None = None
+        self._last_version = _NO_ROW  # that the scan has read, with its value, unless it is deleted
         self._walked_rows = 0
         self._hashes: list[KeyValueHash] = []
         self.deleted_versions = 0
@@ -129,27 +133,33 @@ class Compaction:
         if self._position is None:
             # Rows at the finished revision, too: a tombstone there was kept until now.
             self._position = VERSIONS if target.uses_scan else history_lower_bound(max(self.finished_revision, 0))
-        if self._scan_slice(target, rows) if target.uses_scan else self._walk_slice(target, rows):
+        if self._run_slice(target, rows):
             self._finish(target)
         elif not target.uses_scan and target.revision > 0 and self._walked_rows * SCAN_FACTOR > target.retained_rows:
             self._queue[0] = target._replace(uses_scan=True)
-            self._position = VERSIONS
+            self._position, self._scan = VERSIONS, None
         return not self._queue
 
-    def release(self) -> None:
-        """Releases the database view of a hash in progress; the next step restarts the hash."""
-        self._hash_run = None
-
-    def _walk_slice(self, target: _Target, count: int) -> bool:
+    def _run_slice(self, target: _Target, rows: int) -> bool:
+        """Returns True after the last. The scan outlasts the slice, because it may be in the middle of a gap."""
         assert self._position is not None
-        seeker = self._database.seeker()
+        if self._scan is None:
+            end = VERSIONS_END if target.uses_scan else history_lower_bound(target.revision + 1)
+            self._scan, self._last_version = BoundedScan(self._database, self._position, end, committed=True), _NO_ROW
+        scan, self._scan = self._scan, None  # after an error, the next slice starts again at the position
+        if target.uses_scan:
+            self._scan_slice(scan, target, rows)
+        else:
+            self._walk_slice(scan, target, rows)
+        scan.release()
+        self._scan = scan
+        return scan.is_done
+
+    def _walk_slice(self, scan: BoundedScan, target: _Target, count: int) -> None:
+        seeker = self._database.seeker(NEIGHBOUR_SKIPS)
         obsolete: dict[bytes, bytes] = {}
-        row = b""
-        walked = 0
-        for row, kv in islice(
-            self._database.scan_committed(self._position, history_lower_bound(target.revision + 1)), count
-        ):
-            walked += 1
+        walked = scan.take(count)
+        for row, kv in walked:
             prefix = versions_prefix(key_of(kv))
             version = prefix + row[1 : 1 + MARK_BYTES]
             if len(row) > 1 + MARK_BYTES and main_revision_of(row) < target.revision:
@@ -160,33 +170,29 @@ class Compaction:
             if seeker.valid() and seeker.key().startswith(prefix):
                 obsolete[seeker.key()] = seeker.value()
         self._delete_versions(obsolete)
-        self._position = row + b"\0" if row else self._position
-        self._walked_rows += walked
-        return walked < count
+        if walked:
+            self._position = walked[-1][0] + b"\0"
+        self._walked_rows += len(walked)
 
-    def _scan_slice(self, target: _Target, count: int) -> bool:
+    def _scan_slice(self, scan: BoundedScan, target: _Target, count: int) -> None:
         """Deletes each key's versions oldest first, as the walk does, so a walk can resume after a crash."""
-        assert self._position is not None
         revision_bytes = target.revision.to_bytes(8, "big")
         next_revision_bytes = (target.revision + 1).to_bytes(8, "big")
         obsolete: dict[bytes, bytes] = {}
-        last = last_key = last_value = b""
-        budget = count * SCAN_FACTOR + 1
-        for version, value in self._database.scan_committed(self._position, VERSIONS_END):
-            key = version[:-MARK_BYTES]
-            if key == last_key and version[-MARK_BYTES:] < next_revision_bytes:
-                obsolete[last] = last_value
-                budget -= SCAN_FACTOR - 1
-            if value == TOMBSTONE and version[-MARK_BYTES:] < revision_bytes:
-                obsolete[version] = value
-                budget -= SCAN_FACTOR - 1
-            last, last_key, last_value = version, key, value
-            budget -= 1
-            if budget <= 0:
-                break
+        last, last_value = self._last_version
+        last_key = last[:-MARK_BYTES]
+        max_work = scan.work + count * SCAN_FACTOR + 1
+        while not scan.is_done and (budget := max_work - scan.work - len(obsolete) * (SCAN_FACTOR - 1)) > 0:
+            for version, value in scan.take(1 + budget // (SCAN_FACTOR + 1)):
+                key = version[:-MARK_BYTES]
+                if key == last_key and version[-MARK_BYTES:] < next_revision_bytes:
+                    obsolete[last] = last_value
+                if value == TOMBSTONE and version[-MARK_BYTES:] < revision_bytes:
+                    obsolete[version] = value
+                last, last_key, last_value = version, key, value
         self._delete_versions(obsolete)
-        self._position = last or self._position  # it is read again: its successor may be the next row
-        return budget > 0
+        self._position = last or self._position  # a new scan reads it again: its successor may be the next row
+        self._last_version = _NO_ROW if last in obsolete else (last, last_value)
 
     def _delete_versions(self, versions: dict[bytes, bytes]) -> None:
         if not versions:
@@ -219,6 +225,6 @@ class Compaction:
             del self._hashes[:-_MAX_HASHES]
         self._queue.popleft()
         self._hash_run = None
-        self._position = None
+        self._position = self._scan = None
         self._walked_rows = 0
         self.finished_revision = target.revision

@@ -6,17 +6,15 @@ saves a 3.8 us database read for hot keys.
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from operator import itemgetter
 from typing import Final
 
-from sortedcontainers import SortedList
-
 from kvorum.node.apply.mvcc.database import Database, HistoryView
+from kvorum.node.apply.mvcc.key_index import KeyIndex
 from kvorum.node.apply.mvcc.pointers import HISTORY_ROW, POINTER, load_all
 from kvorum.node.apply.mvcc.rows import CURRENT
+from kvorum.node.apply.mvcc.scans import read_known_rows
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 # Overhead per entry besides the KeyValue: the tuple and its ints, the key, two bytes headers, a dict slot.
@@ -39,20 +37,6 @@ Entry = tuple[bytes, int, int, int, int]
 def parse_entry(stored: bytes) -> Entry:
     parsed = KeyValue.FromString(stored)
     return stored, parsed.create_revision, parsed.mod_revision, parsed.version, parsed.lease
-
-
-class KeyIndex(SortedList):  # type: ignore[misc]  # the package has no types
-    def remove_run(self, first: bytes, count: int) -> None:
-        """Removes consecutive keys. `del` with a slice takes 1.3 us for each, or copies the whole index."""
-        while count:
-            position = bisect_left(self._maxes, first)
-            keys = self._lists[position]
-            offset = bisect_left(keys, first)
-            taken = min(count, len(keys) - offset)
-            del keys[offset + 1 : offset + taken], self._index[:]
-            self._len -= taken - 1
-            self._delete(position, offset)  # restores the invariants
-            count -= taken
 
 
 class CachePool:
@@ -135,19 +119,17 @@ class CurrentKeys:
         return load_all(stored, HistoryView(self._database))
 
     def scan(self, first: int, last: int, *, reverse: bool = False) -> Iterator[bytes]:
-        """The stored rows at these positions of the index, as of now. Crosses no deleted rows outside them."""
+        """The stored rows at these positions of the index, as of now."""
         if first == last:
             return iter(())
-        start, end = CURRENT + self.index[first], CURRENT + self.index[last - 1] + b"\0"
-        if reverse:
-            return islice(map(itemgetter(1), self._database.scan_reverse(start, end)), last - first)
-        return self._database.scan_values(start, end)
+        keys, lowest, highest = self.index.view(first, last, reverse=reverse)
+        return read_known_rows(self._database, CURRENT, keys, lowest, highest, reverse=reverse)
 
     def rows_of(self, keys: list[bytes]) -> list[bytes]:
         """The stored rows of sorted live keys, bypassing the cache."""
         database = self._database
         if len(database.pending) <= _MAX_SCANNED_PENDING and self._is_run(keys):
-            stored = list(database.scan_values(CURRENT + keys[0], CURRENT + keys[-1] + b"\0"))
+            stored = list(read_known_rows(database, CURRENT, keys, keys[0], keys[-1]))
         else:
             stored = list(filter(None, database.get_many(list(map(CURRENT.__add__, keys)))))
         assert len(stored) == len(keys), f"the index has keys from {keys[0]!r} on that the database has not"
@@ -168,7 +150,10 @@ class CurrentKeys:
         return entry
 
     def add(self, key: bytes, entry: Entry) -> None:
-        self.index.add(key)
+        index = self.index
+        if index.shared_blocks:
+            index.unshare(key)
+        index.add(key)
         self._cache(key, entry)
 
     def replace(self, key: bytes, entry: Entry) -> None:
@@ -183,7 +168,10 @@ class CurrentKeys:
                 self._on_full()
 
     def delete(self, key: bytes) -> None:
-        self.index.remove(key)
+        index = self.index
+        if index.shared_blocks:
+            index.unshare(key)
+        index.remove(key)
         self._old.pop(key, None)
         entry = self._young.pop(key, None)
         if entry is not None:
@@ -194,7 +182,7 @@ class CurrentKeys:
             self.index.remove_run(keys[0], len(keys))
         else:
             for key in keys:
-                self.index.remove(key)
+                self.index.remove_run(key, 1)
         for key in self._old.keys() & keys:
             del self._old[key]
         for key in self._young.keys() & keys:

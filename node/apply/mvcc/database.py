@@ -15,7 +15,6 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from math import inf
-from operator import itemgetter
 from struct import Struct
 from typing import Any, Final, NamedTuple, cast
 
@@ -36,6 +35,11 @@ from kvorum.node.apply.mvcc.store_files import StoreFiles
 
 ROWS_END: Final = b"\xff"
 """Greater than every row of every table."""
+
+ANY_SKIPS: Final = 0
+NEIGHBOUR_SKIPS: Final = 16
+"""The limit of a seeker that looks for an exact row, or for a key's next or previous version. Compaction deletes each
+key's versions oldest first, so no deleted row lies between two that remain, and a gap means that there is none."""
 
 USERS_FORMAT: Final = 2
 POINTERS_FORMAT: Final = 3
@@ -156,7 +160,6 @@ class Database:
             if type(error) is Exception:
                 error.args = (str(error).replace(self._opened_path, path),)
             raise
-        self._read_options = ReadOptions()
         # The stub declares `disable_wal` a method; it is a property.
         self._write_options = WriteOptions()
         cast(Any, self._write_options).disable_wal = True
@@ -250,23 +253,14 @@ class Database:
         return self.blob_index, b""
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The rows of [start, end) in order, as of now: later writes are invisible. 0.4 us per row."""
+        """The rows of [start, end) in order, as of now: later writes are invisible. 0.4 us per row.
+
+        It passes any number of deleted rows at once. While the member serves, use it only where there are none, such
+        as in the history after the compacted revision, and otherwise `scans.py`.
+        """
         rows = self.scan_committed(start, end)
         changed = sorted(item for item in self.pending.items() if start <= item[0] < end)
         return overlay(rows, changed) if changed else rows
-
-    def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        """As `scan`, but values only: 0.3 us per row."""
-        if self.pending and any(start <= row < end for row in self.pending):
-            return map(itemgetter(1), self.scan(start, end))
-        options = _options_with_upper_bound(end)
-        return self._column(self._db.iter(options), RdictIter.value, start, options)
-
-    def scan_reverse(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """As `scan`, from the last row to the first."""
-        rows = self._items_reverse(self._db.iter(self._read_options), start, end)
-        changed = sorted((item for item in self.pending.items() if start <= item[0] < end), reverse=True)
-        return overlay(rows, changed, reverse=True) if changed else rows
 
     def scan_committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """As `scan`, without the batch being built."""
@@ -279,16 +273,19 @@ class Database:
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         """The committed rows of [start, end), without values: 0.2 us a row."""
         options = _options_with_upper_bound(end)
-        return self._column(self._db.iter(options), RdictIter.key, start, options)
+        return self._keys(self._db.iter(options), start, options)
 
     def verify(self, start: bytes = b"", end: bytes = ROWS_END) -> None:
         """Read [start, end), which checks the checksum of every block."""
         for _ in self.keys(start, end):
             pass
 
-    def seeker(self) -> Seeker:
-        """A raw iterator over the committed rows. Release it soon: it pins files, and the lock even after close."""
-        return Seeker(self._db.iter(self._read_options), self._check_iterator)
+    def seeker(self, max_skipped: int, end: bytes = ROWS_END) -> Seeker:
+        """A raw iterator over the committed rows below `end`. Each move passes at most `max_skipped` deleted rows, or
+        any number for `ANY_SKIPS`. Release it soon: it pins files, and the lock even after close."""
+        options = _options_with_upper_bound(end)
+        options.set_max_skippable_internal_keys(max_skipped)
+        return Seeker(self._db.iter(options), self._check_iterator, options)
 
     # The callers create the iterators, which fixes their view before the first row is taken. An iterator points into
     # its ReadOptions for the upper bound without holding a reference, so `_options` keeps them alive.
@@ -300,21 +297,11 @@ class Database:
             rows.next()
         self._check_iterator(rows)
 
-    def _column(
-        self, rows: RdictIter, read: Callable[[RdictIter], bytes | None], start: bytes, _options: ReadOptions
-    ) -> Iterator[bytes]:
+    def _keys(self, rows: RdictIter, start: bytes, _options: ReadOptions) -> Iterator[bytes]:
         rows.seek(start)
-        while (item := read(rows)) is not None:
-            yield item
+        while (row := rows.key()) is not None:
+            yield row
             rows.next()
-        self._check_iterator(rows)
-
-    def _items_reverse(self, rows: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        rows.seek_for_prev(end)  # rocksdict's bounds do not work downwards
-        while (row := rows.key()) is not None and row >= start:
-            if row != end:
-                yield row, rows.value()
-            rows.prev()
         self._check_iterator(rows)
 
     def _check_iterator(self, rows: RdictIter) -> None:
@@ -372,7 +359,7 @@ class Database:
 
     def delete_history(self, rows: Iterable[tuple[bytes, bytes | None]]) -> None:
         """As `write_unbatched`, while every existing HistoryView keeps its rows."""
-        self.before_deletes.append(self.seeker())
+        self.before_deletes.append(self.seeker(NEIGHBOUR_SKIPS))
         self.before_deletes = []
         self._write(rows)
 

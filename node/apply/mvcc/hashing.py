@@ -1,16 +1,15 @@
-"""HashKV and Hash: checksums of the MVCC store, computed in slices over one consistent view.
+"""HashKV and Hash: checksums of the MVCC store, computed in slices.
 
 HashKV is CRC-32C over the bytes `key`, then the key and value of every history row that survives compaction, up to the
 requested revision (H1 to H5). It does not depend on whether compaction has deleted its rows yet.
 """
 
-from collections.abc import Iterator
-from itertools import islice
 from typing import Final, NamedTuple
 
 import google_crc32c
 
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import NEIGHBOUR_SKIPS, Database
+from kvorum.node.apply.mvcc.iterators import Seeker
 from kvorum.node.apply.mvcc.message import key_of
 from kvorum.node.apply.mvcc.rows import (
     HISTORY,
@@ -20,12 +19,11 @@ from kvorum.node.apply.mvcc.rows import (
     history_lower_bound,
     versions_prefix,
 )
+from kvorum.node.apply.mvcc.scans import BoundedScan
 from kvorum.pb.varint import varint
 
 _TABLE_NAME: Final = b"key"
 _NO_SUCCESSOR: Final = b"\xff" * 8
-_CHUNK_ROWS: Final = 100
-_SLICE_BYTES: Final = 2 << 20
 
 
 class KeyValueHash(NamedTuple):
@@ -45,7 +43,8 @@ class KeyValueHash(NamedTuple):
 
 
 class HashRun:
-    """A HashKV computation at `revision` of a store compacted at `compacted`, on a view fixed at creation.
+    """A HashKV computation at `revision` of a store compacted at `compacted`. It holds no view between its steps, so no
+    later compaction may delete rows meanwhile.
 
     A row at or below the compacted revision counts if it is its key's last version up to `revision` and not a
     tombstone. If no key is live at `revision`, all rows that survive compaction count instead (H5), so both sums are
@@ -56,17 +55,18 @@ class HashRun:
         "_compacted",
         "_crc",
         "_crc_if_no_live_key",
+        "_database",
         "_has_live_key",
         "_history",
         "_revision",
-        "_seeker",
         "result",
         "revision",
     )
 
     def __init__(self, database: Database, revision: int, compacted: int) -> None:
-        self._history = database.scan_committed(HISTORY, history_lower_bound(max(revision, 0) + 1))
-        self._seeker = database.seeker()
+        self._database = database
+        self._history = BoundedScan(database, HISTORY, history_lower_bound(max(revision, 0) + 1), committed=True)
+        self._history.release()
         self._revision = max(revision, 0).to_bytes(8, "big")
         self._compacted = max(compacted, 0).to_bytes(8, "big")
         # Before the first compaction both rules give the same result.
@@ -79,15 +79,12 @@ class HashRun:
         """Reads up to `rows` rows or 2 MiB; returns True when `result` is final."""
         hashed: list[bytes] = []
         hashed_if_no_live_key: list[bytes] = []
-        slice_bytes = 0
-        at_end = False
-        while rows > 0 and slice_bytes < _SLICE_BYTES and not at_end:
-            chunk = list(islice(self._history, min(rows, _CHUNK_ROWS)))
-            at_end = len(chunk) < min(rows, _CHUNK_ROWS)
-            rows -= len(chunk)
-            for row, kv in chunk:
-                slice_bytes += len(kv)
-                self._add(row, kv, hashed, hashed_if_no_live_key)
+        seeker = self._database.seeker(NEIGHBOUR_SKIPS)
+        chunk = self._history.take(rows)
+        self._history.release()
+        for row, kv in chunk:
+            self._add(seeker, row, kv, hashed, hashed_if_no_live_key)
+        at_end = self._history.is_done
         self._crc = google_crc32c.extend(self._crc, b"".join(hashed))
         if not self._has_live_key:
             self._crc_if_no_live_key = google_crc32c.extend(self._crc_if_no_live_key, b"".join(hashed_if_no_live_key))
@@ -98,34 +95,36 @@ class HashRun:
     def response_body(self) -> bytes:
         return self.result.response_body()
 
-    def _add(self, row: bytes, kv: bytes, hashed: list[bytes], hashed_if_no_live_key: list[bytes]) -> None:
+    def _add(
+        self, seeker: Seeker, row: bytes, kv: bytes, hashed: list[bytes], hashed_if_no_live_key: list[bytes]
+    ) -> None:
         main = row[1:9]
         is_tombstone = len(row) == TOMBSTONE_ROW_BYTES
         if main > self._compacted:
             hashed.append(row[1:] + kv)
             if not self._has_live_key:
                 hashed_if_no_live_key.append(row[1:] + kv)
-                self._has_live_key = not is_tombstone and self._next_version_revision(row, kv) > self._revision
+                self._has_live_key = not is_tombstone and _next_version_revision(seeker, row, kv) > self._revision
         elif not is_tombstone:
-            successor = self._next_version_revision(row, kv)
+            successor = _next_version_revision(seeker, row, kv)
             if successor > self._revision:
                 hashed.append(row[1:] + kv)
                 self._has_live_key = True
             if not self._has_live_key and successor > self._compacted:
                 hashed_if_no_live_key.append(row[1:] + kv)
 
-    def _next_version_revision(self, row: bytes, kv: bytes) -> bytes:
-        """The main revision of the key's next version, as 8 bytes."""
-        prefix = versions_prefix(key_of(kv))
-        seeker = self._seeker
-        seeker.seek(prefix + row[1 : 1 + MARK_BYTES])
-        assert seeker.valid(), f"a history row without its version row: {row!r}"
-        seeker.next()
-        if seeker.valid():
-            following: bytes = seeker.key()
-            if following.startswith(prefix):
-                return following[-MARK_BYTES : -MARK_BYTES + 8]
-        return _NO_SUCCESSOR
+
+def _next_version_revision(seeker: Seeker, row: bytes, kv: bytes) -> bytes:
+    """The main revision of the key's next version, as 8 bytes."""
+    prefix = versions_prefix(key_of(kv))
+    seeker.seek(prefix + row[1 : 1 + MARK_BYTES])
+    assert seeker.valid(), f"a history row without its version row: {row!r}"
+    seeker.next()
+    if seeker.valid():
+        following: bytes = seeker.key()
+        if following.startswith(prefix):
+            return following[-MARK_BYTES : -MARK_BYTES + 8]
+    return _NO_SUCCESSOR
 
 
 class StorageHash:
@@ -134,16 +133,16 @@ class StorageHash:
     __slots__ = ("_rows", "sum")
 
     def __init__(self, database: Database) -> None:
-        self._rows: Iterator[tuple[bytes, bytes]] = database.scan_committed(b"", b"\xff")
+        self._rows = BoundedScan(database, b"", b"\xff", committed=True)
         self.sum: int = google_crc32c.value(b"")
 
     def step(self, rows: int) -> bool:
         """Reads up to `rows` rows; returns True when `sum` is final."""
-        chunk = list(islice(self._rows, rows))
+        chunk = self._rows.take(rows)
         self.sum = google_crc32c.extend(
             self.sum, b"".join(row + value for row, value in chunk if not row.startswith(META))
         )
-        return len(chunk) < rows
+        return self._rows.is_done
 
     def response_body(self) -> bytes:
         return b"\x10" + varint(self.sum)

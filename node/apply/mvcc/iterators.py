@@ -1,18 +1,25 @@
 """Error-checking and merging iterators over the RocksDB rows of the MVCC store."""
 
 from collections.abc import Callable, Iterable, Iterator
+from typing import Final
 
-from rocksdict import RdictIter
+from rocksdict import RdictIter, ReadOptions
+
+_GAP_STATUS: Final = "Result incomplete: Too many internal keys skipped"
 
 
 class Seeker:
-    """RocksDB's raw iterator, except that `valid` raises ReadFailed after an error."""
+    """RocksDB's raw iterator, except that `valid` raises ReadFailed after an error.
 
-    __slots__ = ("_check", "_rows", "key", "next", "prev", "seek", "seek_for_prev", "value")
+    One with a limit also becomes invalid at a gap (`scans.py`), which is neither an error nor the end of the rows.
+    """
 
-    def __init__(self, rows: RdictIter, check: Callable[[RdictIter], None]) -> None:
+    __slots__ = ("_check", "_options", "_rows", "key", "next", "prev", "seek", "seek_for_prev", "value")
+
+    def __init__(self, rows: RdictIter, check: Callable[[RdictIter], None], options: ReadOptions | None = None) -> None:
         self._rows = rows
         self._check = check
+        self._options = options  # the iterator points into them for its upper bound, without holding a reference
         self.seek, self.seek_for_prev = rows.seek, rows.seek_for_prev
         self.next, self.prev = rows.next, rows.prev
         self.key, self.value = rows.key, rows.value
@@ -20,7 +27,15 @@ class Seeker:
     def valid(self) -> bool:
         if self._rows.valid():
             return True
-        self._check(self._rows)
+        if not self.is_in_gap():
+            self._check(self._rows)
+        return False
+
+    def is_in_gap(self) -> bool:
+        try:
+            self._rows.status()
+        except Exception as error:
+            return str(error).startswith(_GAP_STATUS)
         return False
 
 

@@ -11,16 +11,14 @@ from operator import itemgetter, sub
 from typing import Final, NamedTuple
 
 from kvorum import errors
-from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import engine
-from kvorum.node.apply.mvcc.database import Database, HistoryView
+from kvorum.node.apply.mvcc.database import NEIGHBOUR_SKIPS, Database, HistoryView
+from kvorum.node.apply.mvcc.deltas import Delta, max_delta_bytes
 from kvorum.node.apply.mvcc.iterators import overlay
 from kvorum.node.apply.mvcc.message import key_of
 from kvorum.node.apply.mvcc.pointers import encode_pointer
 from kvorum.node.apply.mvcc.rows import (
-    CURRENT,
-    CURRENT_END,
     HISTORY,
     MARK_BYTES,
     TOMBSTONE,
@@ -32,13 +30,17 @@ from kvorum.node.apply.mvcc.rows import (
     versions_prefix,
     versions_prefixes,
 )
+from kvorum.node.apply.mvcc.scans import BoundedScan
 from kvorum.node.apply.mvcc.state import MvccState
 
 DELTA_BUDGET_ROWS: Final = 500
 """History rows that a delta may read, plus as many for every `_KEYS_PER_BUDGET` live keys in its range."""
 
 MAX_SKIPPED: Final = 2000
-"""Uncommitted rows, and keys created since, are skipped outside of slices. More of either need the scan."""
+"""Keys that were created since are skipped outside of slices. More of them need the scan."""
+
+SHORT_SCAN_KEYS: Final = 32
+"""A range with this few live keys first tries a short scan, which costs less than a few changes in a delta."""
 
 ABSENT: Final = (b"", 0)
 
@@ -61,20 +63,26 @@ class Pinned(NamedTuple):
     """How many changes of the next revision precede the point."""
 
 
+def scan_versions(database: Database, start: bytes, end: bytes | None, *, reverse: bool = False) -> BoundedScan:
+    """The version rows of the keys in [start, end)."""
+    stop = VERSIONS_END if end is None else versions_lower_bound(end)
+    return BoundedScan(database, versions_lower_bound(start), stop, reverse=reverse)
+
+
 class PastScan:
     """A sliced scan for the history rows that were live in [start, end) at `revision`, in key order.
 
-    It reads every version in the range (0.5 us each) from one consistent view, unaffected by later writes and
-    compactions.
+    It reads every version in the range (0.5 us each). Later writes do not affect it, but a compaction beyond the
+    revision does once it has lost its first view: see `BoundedScan`.
     """
 
-    __slots__ = ("_key", "_revision_bound", "_versions", "_visible_row", "_visible_size", "rows", "sizes")
+    __slots__ = ("_key", "_revision_bound", "_visible_row", "_visible_size", "rows", "sizes", "versions")
+
+    _REVERSE = False
 
     def __init__(self, database: Database, start: bytes, end: bytes | None, revision: int, changes: int = 0) -> None:
         """With `changes`, it also sees that many of the next revision's changes."""
-        stop = VERSIONS_END if end is None else versions_lower_bound(end)
-        first = versions_lower_bound(start)
-        self._versions: Iterator[tuple[bytes, bytes]] = self._scan(database, first, stop) if first < stop else iter(())
+        self.versions = scan_versions(database, start, end, reverse=self._REVERSE)
         self._revision_bound = encode_revision_mark(revision + 1, changes)  # the visible versions sort below it
         self._key = b""
         self._visible_row: bytes | None = None
@@ -83,17 +91,13 @@ class PastScan:
         self.sizes = array("I")
         """Of their KeyValues; an estimate for rows from before format 3."""
 
-    def _scan(self, database: Database, first: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return database.scan(first, stop)
-
     def advance(self, count: int) -> bool:
-        """Read up to `count` versions; True when `rows` is complete."""
+        """Does `count` rows of work; True when `rows` is complete."""
         revision_bound = self._revision_bound
         key = self._key
         visible_row, visible_size = self._visible_row, self._visible_size
         found = self.rows
-        versions = list(islice(self._versions, count))
-        for row, value in versions:
+        for row, value in self.versions.take(count):
             row_key = row[:-MARK_BYTES]
             if row_key != key:
                 if visible_row is not None:
@@ -107,7 +111,7 @@ class PastScan:
                 visible_size = value
         self._key = key
         self._visible_row, self._visible_size = visible_row, visible_size
-        if len(versions) == count:
+        if not self.versions.is_done:
             return False
         if visible_row is not None:
             found.append(visible_row)
@@ -121,18 +125,16 @@ class ReversePastScan(PastScan):
 
     __slots__ = ()
 
-    def _scan(self, database: Database, first: bytes, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return database.scan_reverse(first, stop)
+    _REVERSE = True
 
     def advance(self, count: int) -> bool:
-        versions = list(islice(self._versions, count))
-        for row, value in versions:
+        for row, value in self.versions.take(count):
             if row[:-MARK_BYTES] != self._key and row[-MARK_BYTES:] < self._revision_bound:
                 self._key = row[:-MARK_BYTES]
                 if value != TOMBSTONE:
                     self.rows.append(HISTORY + row[-MARK_BYTES:])
                     self.sizes.append(int.from_bytes(value) or _UNKNOWN_SIZE)
-        return len(versions) < count
+        return self.versions.is_done
 
 
 class PastVersions:
@@ -142,7 +144,7 @@ class PastVersions:
 
     def __init__(self, database: Database, revision: int) -> None:
         self._database = database
-        self._seeker = database.seeker()
+        self._seeker = database.seeker(NEIGHBOUR_SKIPS)
         self.view = HistoryView(database)
         self._before = (revision + 1).to_bytes(8, "big")
         self._uncommitted: dict[bytes, bytes | None] = {}
@@ -185,9 +187,11 @@ class PastVersions:
             return []
         prefixes, before, max_rows = list(versions_prefixes(keys)), self._before, _SCANNED_PER_KEY * len(keys)
         end = max(prefixes) + before
-        versions = list(islice(self._database.scan(min(prefixes), end), max_rows))
+        scan = BoundedScan(self._database, min(prefixes), end)
+        versions = scan.take(max_rows)
         visible = {row[:-MARK_BYTES]: (mark, size) for row, size in versions if (mark := row[-MARK_BYTES:]) < before}
-        reached = versions[-1][0][:-MARK_BYTES] if len(versions) == max_rows else end
+        last_prefix = versions[-1][0][:-MARK_BYTES] if versions else b""
+        reached = end if scan.is_done else last_prefix
         return [
             self._locate(key)
             if prefix >= reached or not size  # versions from before format 3 have no size
@@ -210,7 +214,7 @@ def load_rows(database: Database, rows: list[bytes]) -> list[bytes]:
     steps = list(map(sub, numbers[1:], numbers, strict=False))
     if sum(map(steps.count, _ADJACENT)) < max(_CHUNK_ROWS, 0.9 * len(rows)):
         return view.get_many(rows)
-    values, seeker = [], database.seeker()
+    values, seeker = [], database.seeker(NEIGHBOUR_SKIPS)
     for row, step in zip(rows, [0, *steps], strict=True):
         if step in _ADJACENT and seeker.valid():
             seeker.next()
@@ -255,60 +259,76 @@ class PastRange:
         self._limit = limit
         self._mvcc = mvcc
         self._start, self._end, self._revision = start, None if end is None else max(start, end), revision
+        self._source: PastScan | Delta
         first, last = mvcc.current.index_bounds(start, end)
-        is_paged = page < last - first
-        budget = DELTA_BUDGET_ROWS + DELTA_BUDGET_ROWS * (last - first) // (
-            _PAGED_KEYS_PER_BUDGET if is_paged else _KEYS_PER_BUDGET
-        )
-        self._delta = mvcc.deltas.get(start, end, revision)
-        self._delta_row_limit = self._delta.rows_read + budget
-        self._scan: PastScan | None = None
+        keys = last - first
         changes = 0 if pinned is None else pinned.changes  # a delta has only whole revisions
-        is_old = mvcc.revision - main_revision_of(self._delta.position) >= budget
-        if changes or is_old or len(mvcc.database.pending) > MAX_SKIPPED:
-            self._scan = PastScan(mvcc.database, start, end, revision, changes)
+        scan = PastScan(mvcc.database, start, end, revision, changes) if changes or keys <= SHORT_SCAN_KEYS else None
+        if scan is not None and (changes or scan.advance(_SCANNED_PER_KEY * keys + SHORT_SCAN_KEYS)):
+            self._source = scan
+            return
+        keys_per_budget = _PAGED_KEYS_PER_BUDGET if page < keys else _KEYS_PER_BUDGET
+        budget = DELTA_BUDGET_ROWS + DELTA_BUDGET_ROWS * keys // keys_per_budget
+        self._source = delta = mvcc.deltas.get(start, end, revision)
+        self._max_delta_work = delta.work + budget
+        if mvcc.revision - main_revision_of(delta.position) >= budget:
+            self._source = scan or PastScan(mvcc.database, start, end, revision)
 
     @property
     def uses_scan(self) -> bool:
-        return self._scan is not None
+        return isinstance(self._source, PastScan)
+
+    def advance_briefly(self) -> bool:
+        """As `advance`, for the step that opens the read: it does not continue a scan."""
+        if isinstance(self._source, PastScan):
+            return self._source.versions.is_done and self.advance(1)
+        return self.advance(DELTA_BUDGET_ROWS)
 
     def advance(self, rows: int) -> bool:
-        """Reads up to `rows` rows; returns True when ready. Raises Compacted."""
-        if self._scan is not None:
-            return self._scan.advance(rows)
-        if self._revision < self._mvcc.compacted_revision and not self._is_pinned:
+        """Does up to `rows` of work; returns True when ready. Raises Compacted."""
+        source, mvcc = self._source, self._mvcc
+        if isinstance(source, PastScan):
+            is_done = source.advance(rows)
+            if not source.versions.has_first_view and not mvcc.retains(self._revision):
+                raise ApiError(errors.COMPACTED)
+            return is_done
+        if self._revision < mvcc.compacted_revision and not self._is_pinned:
             raise ApiError(errors.COMPACTED)
-        delta = self._delta
-        is_current = delta.advance(min(rows, DELTA_BUDGET_ROWS))
-        if is_current and not self._skips_many():
+        is_current = source.advance(min(rows, DELTA_BUDGET_ROWS))
+        mvcc.deltas.account(source)
+        if is_current and not self._skips_many(source):
             return True
-        if is_current or delta.rows_read >= self._delta_row_limit or delta.size_bytes > shares.changed_keys:
-            self._scan = PastScan(self._mvcc.database, self._start, self._end, self._revision)
+        if is_current or source.work >= self._max_delta_work or source.size_bytes > max_delta_bytes():
+            self._source = PastScan(mvcc.database, self._start, self._end, self._revision)
         return False
 
-    def _skips_many(self) -> bool:
+    def _skips_many(self, delta: Delta) -> bool:
         current = self._mvcc.current
         first, last = current.index_bounds(self._start, self._end)
         reach = first + self._limit + MAX_SKIPPED
-        return self._delta.count_created(self._start, current.index[reach] if reach < last else self._end) > MAX_SKIPPED
+        return delta.count_created(self._start, current.index[reach] if reach < last else self._end) > MAX_SKIPPED
 
     def count(self) -> int:
-        if self._scan is not None:
-            return len(self._scan.rows)
+        if isinstance(self._source, PastScan):
+            return len(self._source.rows)
         first, last = self._mvcc.current.index_bounds(self._start, self._end)
-        return last - first - self._delta.net_key_growth(self._start)
+        return last - first - self._source.net_key_growth(self._start)
 
     def stored_rows(self, limit: int, *, reverse: bool = False) -> Iterator[bytes]:
         """The first stored rows in key order, or the last ones backwards; the view is that of the call."""
-        database = self._mvcc.database
-        if self._scan is not None:
-            found, sizes, step = self._scan.rows, self._scan.sizes, -1 if reverse else 1
-            return values_of(database, found[::step][:limit], sizes[::step])
-        if self._delta.is_empty(self._start):
-            current = self._mvcc.current
-            return islice(current.scan(*current.index_bounds(self._start, self._end), reverse=reverse), limit)
-        scan = database.scan_reverse if reverse else database.scan
-        rows = scan(CURRENT + self._start, CURRENT_END if self._end is None else CURRENT + self._end)
+        source, current, database = self._source, self._mvcc.current, self._mvcc.database
+        if isinstance(source, PastScan):
+            step = -1 if reverse else 1
+            return values_of(database, source.rows[::step][:limit], source.sizes[::step])
+        first, last = current.index_bounds(self._start, self._end)
+        if not reverse:
+            last = min(last, first + limit + MAX_SKIPPED + 1)
+        stored = current.scan(first, last, reverse=reverse)
+        if source.is_empty(self._start):
+            return islice(stored, limit)
+        keys = current.index.view(first, last, reverse=reverse)[0] if first < last else ()
+        is_new = source.is_new.get
+        live = (item for item in zip(keys, stored, strict=True) if not is_new(item[0]))
         versions = PastVersions(database, self._revision)
-        changed = ((CURRENT + key, versions.get(key)) for key in self._delta.changed_keys(self._start, reverse=reverse))
-        return islice(map(itemgetter(1), overlay(rows, changed, reverse=reverse)), limit)
+        replaced = ((key, versions.get(key)) for key in source.replaced_keys(self._start, reverse=reverse))
+        return islice(map(itemgetter(1), overlay(live, replaced, reverse=reverse)), limit)

@@ -7,8 +7,8 @@ from operator import itemgetter
 from typing import Final, cast
 
 from kvorum.node.apply.mvcc.blob_index import BlobIndex
-from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, Cursor, Database
-from kvorum.node.apply.mvcc.iterators import Seeker, overlay
+from kvorum.node.apply.mvcc.database import KEYSPACES_FORMAT, ROWS_END, Cursor, Database
+from kvorum.node.apply.mvcc.iterators import Seeker
 
 TABLE: Final = b"K"
 """Rows: TABLE + 8 bytes of ID + the keyspace's row."""
@@ -42,24 +42,14 @@ class PrefixedDatabase(Database):
     def blob_source(self) -> tuple[BlobIndex, bytes]:
         return self._root.blob_index, self._prefix
 
-    def scan_values(self, start: bytes, end: bytes) -> Iterator[bytes]:
-        if any(start <= row < end for row in self.pending):
-            return map(itemgetter(1), self.scan(start, end))
-        return self._root.scan_values(self._prefix + start, self._prefix + end)
-
-    def scan_reverse(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        rows = _unprefixed(self._root.scan_reverse(self._prefix + start, self._prefix + end))
-        changed = sorted((item for item in self.pending.items() if start <= item[0] < end), reverse=True)
-        return overlay(rows, changed, reverse=True) if changed else rows
-
     def scan_committed(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         return _unprefixed(self._root.scan_committed(self._prefix + start, self._prefix + end))
 
     def keys(self, start: bytes, end: bytes) -> Iterator[bytes]:
         return map(_UNPREFIXED, self._root.keys(self._prefix + start, self._prefix + end))
 
-    def seeker(self) -> Seeker:
-        return cast(Seeker, _PrefixedSeeker(self._root.seeker(), self._prefix))
+    def seeker(self, max_skipped: int, end: bytes = ROWS_END) -> Seeker:
+        return cast(Seeker, _PrefixedSeeker(self._root.seeker(max_skipped, self._prefix + end), self._prefix))
 
     def missing_row_error(self, row: bytes) -> Exception:
         return self._root.missing_row_error(self._prefix + row)
@@ -77,12 +67,13 @@ class PrefixedDatabase(Database):
 
 
 class _PrefixedSeeker:
-    __slots__ = ("_prefix", "_rows", "next", "prev", "value")
+    __slots__ = ("_prefix", "_rows", "is_in_gap", "next", "prev", "value")
 
     def __init__(self, rows: Seeker, prefix: bytes) -> None:
         self._rows = rows
         self._prefix = prefix
         self.next, self.prev, self.value = rows.next, rows.prev, rows.value
+        self.is_in_gap = rows.is_in_gap
 
     def seek(self, row: bytes) -> None:
         self._rows.seek(self._prefix + row)
@@ -93,8 +84,9 @@ class _PrefixedSeeker:
     def valid(self) -> bool:
         return self._rows.valid() and self._rows.key().startswith(self._prefix)
 
-    def key(self) -> bytes:
-        return cast(bytes, self._rows.key()[_PREFIX_BYTES:])
+    def key(self) -> bytes | None:
+        row: bytes | None = self._rows.key()
+        return None if row is None else row[_PREFIX_BYTES:]
 
 
 def _unprefixed(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:

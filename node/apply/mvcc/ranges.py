@@ -71,6 +71,7 @@ class RangeRead(SlicedRead):
         "_has_more",
         "_header",
         "_is_from_history",
+        "_is_open",
         "_is_sorted",
         "_joined",
         "_keep_lease",
@@ -110,8 +111,10 @@ class RangeRead(SlicedRead):
         pinned: Pinned | None = None,
         *,
         may_refer: bool = False,
+        opens_later: bool = False,
     ) -> None:
-        """Raises FutureRev and Compacted, unless `pinned` replaces the request's revision."""
+        """Raises FutureRev and Compacted, unless `pinned` replaces the request's revision. Opening a past revision
+        takes up to a slice, which `opens_later` leaves to the first step."""
         revision = request.revision if pinned is None else pinned.revision
         if revision and pinned is None:
             check_revision(mvcc, revision)
@@ -155,10 +158,13 @@ class RangeRead(SlicedRead):
                 self._read_limit = self._limit + 1
 
         start, end = key_interval(request.key, request.range_end)
-        if 0 < revision < mvcc.revision:
-            self._open_past(mvcc, start, end, revision, pinned)
-        else:
+        self._is_open = True
+        if not 0 < revision < mvcc.revision:
             self._open_current(mvcc, start, end)
+        elif opens_later:
+            self._is_open, self._pin, self.rows = False, mvcc.pin(revision), ALL_ROWS
+        else:
+            self._open_past(mvcc, start, end, revision, pinned)
         self._chunk_rows = _CHUNK_ROWS if self.rows <= 1 else 0
 
     def _open_current(self, mvcc: MvccState, start: bytes, end: bytes | None) -> None:
@@ -198,7 +204,7 @@ class RangeRead(SlicedRead):
             return
         page = self._read_limit
         past = PastRange(mvcc, start, end, revision, ALL_ROWS if self._reverse else page, page, pinned)
-        if not past.uses_scan and past.advance(ALL_ROWS):
+        if past.advance_briefly():
             self._start_past(past)
         else:
             self._count = 0
@@ -264,6 +270,11 @@ class RangeRead(SlicedRead):
         self._joined, self._parts = [], []
 
     def step_in_pieces(self, rows: int) -> Pieces | None:
+        if not self._is_open:
+            self._is_open, point = True, Pinned(*self._point)
+            start, end = key_interval(self._request.key, self._request.range_end)
+            self._open_past(self._mvcc, start, end, point.revision, point)
+            return None
         if self._past is not None:
             if not self._past.advance(rows):
                 return None

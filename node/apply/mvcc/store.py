@@ -32,7 +32,7 @@ from kvorum.node.apply.mvcc.replay import Write, run_writes
 from kvorum.node.apply.mvcc.rows import CURRENT, CURRENT_END, LIVE_BYTES
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.spans import join
-from kvorum.node.apply.mvcc.state import Event, Leases, MvccState
+from kvorum.node.apply.mvcc.state import Event, Leases, MvccState, Pin
 from kvorum.node.apply.mvcc.steps import Reply, Steps, advance, finish
 from kvorum.node.apply.mvcc.stream import RangeStream
 from kvorum.node.apply.mvcc.txn import (
@@ -75,14 +75,18 @@ SMALL_ROWS: Final = 1000
 
 
 class _HashRead(SlicedRead):
-    __slots__ = ("_header", "_run")
+    __slots__ = ("_header", "_pin", "_run")
 
-    def __init__(self, header: bytes, run: HashRun | StorageHash) -> None:
+    def __init__(self, header: bytes, run: HashRun | StorageHash, pin: Pin | None = None) -> None:
         self._header = header
         self._run = run
+        self._pin = pin
 
     def step_in_pieces(self, rows: int) -> list[bytes] | None:
-        return [self._header + self._run.response_body()] if self._run.step(rows) else None
+        if not self._run.step(rows):
+            return None
+        self._pin = None
+        return [self._header + self._run.response_body()]
 
 
 class _CompletedRead(SlicedRead):
@@ -421,7 +425,10 @@ class Store:
         if 0 < revision < self.mvcc.compacted_revision:
             raise ApiError(errors.COMPACTED)
         hash_revision = revision or self.mvcc.committed_revision
-        return _HashRead(self.header(), HashRun(self.database, hash_revision, self.mvcc.compacted_revision))
+        compacted = self.mvcc.compacted_revision
+        pin = self.mvcc.pin(compacted)
+        pin.revision = min(compacted, hash_revision)  # a compaction beyond the committed revision has not begun
+        return _HashRead(self.header(), HashRun(self.database, hash_revision, compacted), pin)
 
     def begin_hash(self) -> SlicedRead:
         return _HashRead(self.header(), StorageHash(self.database))
@@ -476,7 +483,6 @@ class Store:
 
     def close(self) -> None:
         """Closes the database and discards uncommitted writes, which the WAL has. Release all sliced reads first."""
-        self.compaction.release()
         self.database.close()
 
 

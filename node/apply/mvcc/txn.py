@@ -399,8 +399,9 @@ def _range(txn: WriteTxn, request: RangeRequest) -> Steps[list[bytes] | _Postpon
     if txn.postpones and txn.read_rows > steps.STEP_ROWS:
         return _Postponed(request, txn.sub)
     read = RangeRead(txn.mvcc, request, HeaderEncoder.inner(txn.mvcc.revision))
-    # Opening a past revision may have read a step's worth of history.
-    rows = max(read.rows, steps.STEP_ROWS // 2) if request.revision > 0 and request.range_end else read.rows
+    rows = read.rows
+    if request.revision > 0:  # opening it may have read a step's worth of history, or inspected the pending batch
+        rows = max(rows, steps.STEP_ROWS // 2 if request.range_end else len(txn.mvcc.database.pending) // 10)
     is_short = read.rows <= steps.STEP_ROWS
     pieces = read.step_in_pieces(ALL_ROWS) if is_short else None
     while pieces is None:

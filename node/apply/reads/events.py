@@ -19,7 +19,7 @@ from kvorum.node.apply.mvcc import rows as row_keys
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.deleted_rows import Run
 from kvorum.node.apply.mvcc.message import encode_deleted_key_values, encode_tombstones, key_of
-from kvorum.node.apply.mvcc.past import ABSENT, PastVersions, load_rows
+from kvorum.node.apply.mvcc.past import ABSENT, PastVersions, load_rows, scan_versions
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.spans import CHUNK_ROWS, PIECE_BYTES, Pieces, Span
 from kvorum.node.apply.mvcc.state import MvccState, key_interval
@@ -261,9 +261,9 @@ class _Selection:
 
 def _search(database: Database, revision: int, start: bytes, end: bytes | None) -> list[bytes] | None:
     """The revision's history rows in a range, or None if that has too many versions. It takes about a millisecond."""
-    stop = row_keys.VERSIONS_END if end is None else row_keys.versions_lower_bound(end)
-    versions = list(islice(database.scan(row_keys.versions_lower_bound(start), stop), MAX_VERSIONS))
-    if len(versions) == MAX_VERSIONS:
+    scan = scan_versions(database, start, end)
+    versions = scan.take(MAX_VERSIONS)
+    if not scan.is_done or len(versions) > MAX_VERSIONS:  # uncommitted rows count as no work
         return None
     return sorted(
         row_keys.HISTORY + mark + (value if value == row_keys.TOMBSTONE else b"")

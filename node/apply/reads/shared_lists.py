@@ -29,7 +29,7 @@ MAX_FRONT_COPY_BYTES: Final = 8 << 20
 """A larger body is sent in pieces for each caller, because one frame of that size would delay other replies."""
 
 MAX_HISTORY_ROWS: Final = 500
-"""With more writes since its last use, a list is encoded again instead of checked."""
+"""If checking the writes since its last use takes more work, a list is encoded again instead."""
 
 IDLE_S: Final = 1.0
 
@@ -156,7 +156,7 @@ def _revalidate(shared: SharedList, keyspace: KeyspaceMachine, request: bytes) -
                 return False
             shared.revision = mvcc.revision
             return True
-        shared.changes = Delta(mvcc.database, *key_interval(parsed.key, parsed.range_end), shared.revision)
+        shared.changes = Delta(mvcc.deltas.log, *key_interval(parsed.key, parsed.range_end), shared.revision)
     if shared.revision < mvcc.revision:
         changes = shared.changes
         if (

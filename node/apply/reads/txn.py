@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from typing import Final
 
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
@@ -17,6 +18,9 @@ from kvorum.node.apply.mvcc.state import MvccState
 from kvorum.node.apply.mvcc.steps import Steps, Work, advance
 from kvorum.node.apply.mvcc.txn import check_txn_revision, response_op
 from kvorum.pb.rpc_pb2 import RequestOp, TxnRequest
+
+MAX_PAST_OPENS: Final = 2
+"""Of a branch's ranges at past revisions, this many are opened with the transaction. Each may take a slice."""
 
 
 class TxnRead(SlicedRead):
@@ -106,13 +110,15 @@ class TxnRead(SlicedRead):
 def _open_ranges(mvcc: MvccState, operations: Iterable[RequestOp]) -> deque[RangeRead] | Status:
     inner = HeaderEncoder.inner(mvcc.revision)
     reads: deque[RangeRead] = deque()
+    past_reads = 0
     for operation in operations:
         if (kind := operation.WhichOneof("request")) is None:
             return errors.KEY_NOT_FOUND
         assert kind == "request_range", "a transaction that writes was not logged"
         try:
             check_txn_revision(mvcc, operation.request_range.revision)
-            reads.append(RangeRead(mvcc, operation.request_range, inner))
+            reads.append(RangeRead(mvcc, operation.request_range, inner, opens_later=past_reads >= MAX_PAST_OPENS))
+            past_reads += 0 < operation.request_range.revision < mvcc.revision
         except ApiError as error:
             return error.status
     return reads

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
-from itertools import chain, pairwise
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvorum.base.protocol.usage import folder_of
@@ -22,6 +21,7 @@ from kvorum.node.apply.mvcc.rows import (
     versions_lower_bound,
     versions_prefix,
 )
+from kvorum.node.apply.mvcc.scans import BoundedScan
 from kvorum.node.apply.mvcc.state import key_interval
 from kvorum.node.apply.mvcc.steps import Steps, Work
 from kvorum.pb.usage_pb2 import TenantStatus, UsageRequest, UsageResponse
@@ -32,6 +32,7 @@ PAGE_BYTES: Final = 256 << 10
 """A page ends at the first of these limits. It then takes about 0.1 s, however large the store is."""
 
 _SEEK_ROWS: Final = 10
+_CHUNK_ROWS: Final = 100
 
 Totals = defaultdict[bytes, list[int]]
 """By prefix: live keys and their bytes, then other versions and their bytes."""
@@ -78,9 +79,14 @@ def _scan(
         if steps >= PAGE_STEPS:
             return start, b""
         first = versions_prefix(start) + (request.position if start == request.key else b"")
-        rows = database.scan(first, VERSIONS_END if end is None else versions_lower_bound(end))
+        rows = BoundedScan(database, first, VERSIONS_END if end is None else versions_lower_bound(end))
         key_rows = b""
-        for (row, value), (following, _) in pairwise(chain(rows, [(b"", b"")])):
+        for item in _with_following_rows(rows, work):
+            if item is None:
+                steps += 1
+                yield
+                continue
+            row, value, following = item
             if steps >= PAGE_STEPS or len(totals) >= PAGE_PREFIXES or prefix_bytes >= PAGE_BYTES:
                 return key_of_version(row), row[-MARK_BYTES:]
             if not key_rows:
@@ -109,3 +115,20 @@ def _scan(
             steps += 1
             yield
     return b"", b""
+
+
+def _with_following_rows(scan: BoundedScan, work: Work) -> Iterator[tuple[bytes, bytes, bytes] | None]:
+    """Each row with its value and the next row, which is empty for the last. None stands for a step of work that went
+    into passing deleted rows."""
+    previous: tuple[bytes, bytes] | None = None
+    while not scan.is_done:
+        work_before = scan.work
+        chunk = scan.take(_CHUNK_ROWS)
+        for item in chunk:
+            if previous is not None:
+                yield *previous, item[0]
+            previous = item
+        if work.spend(max(0, scan.work - work_before - len(chunk))):
+            yield None
+    if previous is not None:
+        yield *previous, b""

@@ -1,6 +1,7 @@
 """Creates backup files for the Snapshot RPC: apply exports the store, and a front streams the file.
 
-A thread exports a small store from a view of the open database. A subprocess exports a large one from a checkpoint.
+A thread exports a small store from a view of the open database. A subprocess exports a large one from a checkpoint,
+and also one with a long run of deleted rows.
 
 A backup contains every committed write that the member had received before the request. So a request first waits for
 parked writes, which other members may have acknowledged, and then for the next export: only one runs at a time.
@@ -25,7 +26,7 @@ from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.errors import ReadFailed, describe_store_error
 from kvorum.node.apply.snapshots.checkpoint import make_checkpoint
 from kvorum.node.apply.snapshots.etcd_export import write_backup
-from kvorum.node.apply.snapshots.thread_export import ThreadExport
+from kvorum.node.apply.snapshots.thread_export import ThreadExport, TooManyDeletedRows
 from kvorum.node.links.frames import BACKUP
 from kvorum.node.snapshot_files import BACKUP as BACKUP_PREFIX
 from kvorum.node.snapshot_files import OUTGOING, Files
@@ -150,14 +151,9 @@ class Backups:
             # The files and memtables are an upper bound on the backup, which stores each version once.
             size_bytes = self.database.files.size_bytes if size_bytes is None else size_bytes
             self._check_capacity(size_bytes)
-            if size_bytes <= self.max_thread_bytes:
-                self._export_job = self.start_thread_export(self.database, path, keyspace_id)
-            else:
+            if size_bytes > self.max_thread_bytes or not self._export_in_thread(path, keyspace_id):
                 make_checkpoint(self.database, checkpoint, self.free_bytes())
-                self._export_job = self.start_export(checkpoint, path, *([str(keyspace_id)] if keyspace_id else []))
-            if self._closed:  # closed just before the line above
-                self._export_job.kill()
-            self._export_job.result()
+                self._run(self.start_export(checkpoint, path, *([str(keyspace_id)] if keyspace_id else [])))
             for request in self._current_requests:
                 self.files.link(path, self._link_path(*request))
         except ReadFailed as error:
@@ -178,6 +174,21 @@ class Backups:
                 self.files.remove_file(path)
         except OSError as error:
             self.logger.warn("cannot remove snapshot files", path=path, error=str(error))
+
+    def _export_in_thread(self, path: str, keyspace_id: int) -> bool:
+        """Returns False if a subprocess must do it instead."""
+        try:
+            self._run(self.start_thread_export(self.database, path, keyspace_id))
+        except TooManyDeletedRows:
+            self.files.remove_file(path)
+            return False
+        return True
+
+    def _run(self, job: ExportJob) -> None:
+        self._export_job = job
+        if self._closed:  # closed just before the line above
+            job.kill()
+        job.result()
 
     def _check_capacity(self, size_bytes: int) -> None:
         """A file that fills the disk would stop all writes."""

@@ -23,6 +23,13 @@ MAX_PAUSE_S: Final = 0.001
 """After each leaf, the thread pauses for a multiple of the CPU time that the event loop has used since the last one. A
 busy loop would otherwise wait for the GIL after each of its system calls."""
 
+MAX_SKIPPED: Final = 50_000
+"""The iterator holds the GIL while it passes deleted rows: about 5 ms for this many of RocksDB's entries."""
+
+
+class TooManyDeletedRows(Exception):
+    """The export would block the event loop. A subprocess must do it instead."""
+
 
 class DatabaseView(Database):
     """The rows that an iterator sees, for `get` and `scan_committed`, while its database continues to change.
@@ -41,6 +48,7 @@ class DatabaseView(Database):
         options = ReadOptions()
         # One pass over all history would evict the blocks that requests need. The stub omits the argument.
         cast(Any, options).fill_cache(False)
+        options.set_max_skippable_internal_keys(MAX_SKIPPED)
         return cls(Seeker(root._db.iter(options), root._check_iterator))
 
     def get(self, row: bytes) -> bytes | None:
@@ -54,13 +62,18 @@ class DatabaseView(Database):
             if seeks != self._seeks:  # another read has moved the iterator
                 seeks = self._seek(row)
             advance()
-        self._rows.valid()  # raises if an error has ended the scan
+        self._check_position()
 
     def _seek(self, row: bytes) -> int:
         self._rows.seek(row)
-        self._rows.valid()
+        self._check_position()
         self._seeks += 1
         return self._seeks
+
+    def _check_position(self) -> None:
+        """Raises if an error or a gap has stopped the iterator."""
+        if not self._rows.valid() and self._rows.is_in_gap():
+            raise TooManyDeletedRows
 
 
 class _PacedFile(BufferedRandom):

@@ -10,7 +10,7 @@ from typing import Final
 from kvorum.base.protocol.limits import V2_LISTING_ADVICE
 from kvorum.base.runtime.memory import shares
 from kvorum.errors import ApiError, Code, Status
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import ANY_SKIPS, Database
 from kvorum.node.apply.mvcc.iterators import Seeker, overlay
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.v2 import render
@@ -80,7 +80,7 @@ class _Walk:
         self._children = None if is_sliced else children  # it follows later writes
         self._starts = children.scan_starts() if children and is_sliced else {}
         self._recursive = bool(request.flags & RECURSIVE)
-        self._seeker = database.seeker() if is_sliced and self._recursive else None
+        self._seeker = database.seeker(ANY_SKIPS) if is_sliced and self._recursive else None
         self._uncommitted = sorted(item for item in database.pending.items() if item[0].startswith(NODES))
         self._now_ns = request.now_ns
         self._seeks = 0

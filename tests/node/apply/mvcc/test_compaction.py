@@ -328,8 +328,12 @@ def test_sliced_hash_kv_ignores_concurrent_writes_and_compaction(store: StoreUnd
     assert reading.step(1) is None
     store.put(b"later")
     store.compact(9)
+    store.commit()
+    while (response := reading.step(1)) is None:
+        store.store.compaction.step(1000)
+    assert HashKVResponse.FromString(response) == expected
     store.delete_compacted()
-    assert HashKVResponse.FromString(finish(reading, 1)) == expected
+    assert store.store.compaction.finished_revision == 9
 
 
 def test_hashes_of_last_ten_compactions_are_retained(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ import pytest
 from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.database import FORMAT, Cursor, Database, NewerFormat, Position
 from kvorum.node.apply.mvcc.rows import CURSOR
+from kvorum.node.apply.mvcc.scans import BoundedScan, read_known_rows
 from kvorum.pb.rpc_pb2 import RangeRequest
 from tests.node.apply.mvcc.store import (
     DiskFullError,
@@ -35,7 +36,7 @@ def row(number: int) -> bytes:
 
 def test_interleaved_scans_keep_own_bounds(database: Database) -> None:
     database.write_unbatched((row(i), b"v") for i in range(100))
-    for read in (database.scan, database.scan_values, database.keys):
+    for read in (database.scan, database.keys):
         first = read(row(0), row(60))
         found = []
         for item in first:
@@ -50,12 +51,12 @@ def test_scan_ignores_writes_made_after_it_started(database: Database) -> None:
     database.pending[row(3)] = b"pending"
     database.pending[row(4)] = None
     scan = database.scan(row(0), row(20))
-    back = database.scan_reverse(row(0), row(20))
+    back = BoundedScan(database, row(0), row(20), reverse=True)
     database.pending[row(5)] = b"later"
     database.write_unbatched([(row(7), b"later"), (row(0), None)])
     expected = [row(i) for i in (0, 2, 3, 6, 8, 10, 12, 14, 16, 18)]
     assert [key for key, _ in scan] == expected
-    assert [key for key, _ in back] == expected[::-1]
+    assert [key for key, _ in back.take(100)] == expected[::-1]
 
 
 def test_reads_see_uncommitted_batch(database: Database) -> None:
@@ -65,9 +66,10 @@ def test_reads_see_uncommitted_batch(database: Database) -> None:
     assert database.get(b"kb") is None
     assert database.get_many([b"ka", b"kb", b"kc", b"kd", b"ke"]) == [b"one", None, b"three", b"4", None]
     assert list(database.scan(b"k", b"l")) == [(b"ka", b"one"), (b"kc", b"three"), (b"kd", b"4")]
-    assert list(database.scan_values(b"k", b"l")) == [b"one", b"three", b"4"]
-    assert list(database.scan_reverse(b"k", b"l")) == [(b"kd", b"4"), (b"kc", b"three"), (b"ka", b"one")]
-    assert list(database.scan_reverse(b"k", b"kd")) == [(b"kc", b"three"), (b"ka", b"one")]
+    assert list(read_known_rows(database, b"k", [b"a", b"c", b"d"], b"a", b"d")) == [b"one", b"three", b"4"]
+    back = BoundedScan(database, b"k", b"l", reverse=True)
+    assert back.take(9) == [(b"kd", b"4"), (b"kc", b"three"), (b"ka", b"one")]
+    assert BoundedScan(database, b"k", b"kd", reverse=True).take(9) == [(b"kc", b"three"), (b"ka", b"one")]
     assert list(database.scan_committed(b"k", b"l")) == [(b"ka", b"1"), (b"kb", b"2"), (b"kd", b"4")]
 
 

@@ -286,7 +286,8 @@ def test_paginated_range_under_writes_is_consistent_and_reads_history_once(migra
     random = Random(seed)
     fill(migrated, range(0, 2000, 2), random.choice((5, SIZE)))
     at, expected = migrated.revision, list(migrated.get(*ALL).kvs)
-    monkeypatch.setattr(past, "PastScan", None)
+    monkeypatch.setattr(past, "SHORT_SCAN_KEYS", -1)
+    monkeypatch.setattr(past, "scan_versions", None)
     found, start = [], b"\0"
     while len(found) < len(expected):
         for _ in range(100):
@@ -304,10 +305,13 @@ def test_paginated_range_under_writes_is_consistent_and_reads_history_once(migra
     assert found == expected
     assert list(migrated.get(*ALL, revision=at, sort_order="DESCEND").kvs) == expected[::-1]
     retained = migrated.store.mvcc.deltas
-    assert retained.get(start, None, at).rows_read == migrated.revision - at
+    assert retained.log.read_rows == migrated.revision - at
     retained.evict_idle(0)
     retained.evict_idle(deltas.IDLE_S)
-    assert retained.get(start, None, at).rows_read == 0
+    delta = retained.get(start, None, at)
+    assert delta.work == 0
+    delta.advance(1)
+    assert retained.log.read_rows == migrated.revision - at + 1
 
 
 @pytest.mark.parametrize("is_committed", [False, True])

@@ -13,7 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from kvorum import errors
 from kvorum.base.runtime.memory import shares
 from kvorum.errors import Status
-from kvorum.node.apply.mvcc import compaction, engine, migration, past, sorting
+from kvorum.node.apply.mvcc import compaction, engine, migration, past, scans, sorting
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.pb.rpc_pb2 import (
     DeleteRangeRequest,
@@ -45,13 +45,26 @@ class StoreMachine(RuleBasedStateMachine):
     @initialize(
         cache_bytes=st.sampled_from([0, 2000, 1 << 20]),
         back_rows=st.sampled_from([0, 3, past.DELTA_BUDGET_ROWS]),
-        delta_bytes=st.sampled_from([100, shares.changed_keys]),
+        delta_bytes=st.sampled_from([100, 4000, shares.changed_keys]),
         scan_factor=st.sampled_from([0, 1, compaction.SCAN_FACTOR]),
         is_migrated=st.booleans(),
+        short_scan_keys=st.sampled_from([-1, past.SHORT_SCAN_KEYS]),
+        max_skipped=st.sampled_from([1, scans.MAX_SKIPPED]),
     )
-    def open(self, cache_bytes: int, back_rows: int, delta_bytes: int, scan_factor: int, is_migrated: bool) -> None:
+    def open(
+        self,
+        cache_bytes: int,
+        back_rows: int,
+        delta_bytes: int,
+        scan_factor: int,
+        is_migrated: bool,
+        short_scan_keys: int,
+        max_skipped: int,
+    ) -> None:
         self.limits = pytest.MonkeyPatch()
         self.limits.setattr(past, "DELTA_BUDGET_ROWS", back_rows)
+        self.limits.setattr(past, "SHORT_SCAN_KEYS", short_scan_keys)
+        self.limits.setattr(scans, "MAX_SKIPPED", max_skipped)
         self.limits.setattr(shares, "changed_keys", delta_bytes)
         self.limits.setattr(compaction, "SCAN_FACTOR", scan_factor)
         self.limits.setattr(sorting, "MAX_SINGLE_RUN_ROWS", 1)

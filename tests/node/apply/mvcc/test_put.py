@@ -204,6 +204,7 @@ def test_past_reads_handle_keys_with_zero_bytes_and_shared_prefixes(
 ) -> None:
     """The escape of version rows keeps order: historic reads see exactly the keys that were there."""
     monkeypatch.setattr(past, "DELTA_BUDGET_ROWS", back_rows)
+    monkeypatch.setattr(past, "SHORT_SCAN_KEYS", -1)
     names = sorted([b"a", b"a\0", b"a\0\0", b"a\0\x01", b"a\0\xff", b"a\x01", b"a\xff", b"\0", b"\0\0", b"\xff", b"b"])
     for name in names:
         store.put(name)

@@ -24,6 +24,7 @@ EVERYTHING = {"key": b"\0", "range_end": b"\0"}
 def past_read_strategy(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs the test with each strategy for reading a past revision."""
     monkeypatch.setattr(past, "DELTA_BUDGET_ROWS", request.param)
+    monkeypatch.setattr(past, "SHORT_SCAN_KEYS", -1)
 
 
 @pytest.fixture

@@ -122,6 +122,21 @@ def test_thread_and_subprocess_export_the_same_file(machine: MachineUnderTest, t
     assert sorted(names(under_test.snap)) == ["backup-16-0", "backup-16-1"]
 
 
+def test_subprocess_takes_over_an_export_that_meets_many_deleted_rows(machine, tmp_path, monkeypatch) -> None:
+    machine.execute(normal_entry(puts(1)))
+    under_test = BackupsUnderTest(machine, tmp_path / "snap", export_in_subprocess)
+    under_test.backups.max_thread_bytes = MAX_THREAD_BYTES
+    machine.database.write_unbatched((b"k" + bytes(9) + b"%d" % number, None) for number in range(200))
+    files = []
+    for number, max_skipped in enumerate((1000, 100)):
+        monkeypatch.setattr("kvorum.node.apply.snapshots.thread_export.MAX_SKIPPED", max_skipped)
+        under_test.backups.request(16, number)
+        ((*_, path),) = under_test.wait_for_results()
+        files.append(Path(path).read_bytes())
+        assert bool(machine.database.files.table_bytes) == (max_skipped == 100), "only a checkpoint flushes"
+    assert files[0] == files[1]
+
+
 def test_view_ignores_later_writes_and_interleaves_its_reads(machine: MachineUnderTest) -> None:
     database = machine.database
     rows = [(b"x%d" % number, b"%d" % number) for number in range(5)]

@@ -1,0 +1,59 @@
+"""The ordered index of the MVCC store's live keys, with views that later changes do not affect."""
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from weakref import WeakSet
+
+from sortedcontainers import SortedList
+
+
+class KeyIndex(SortedList):  # type: ignore[misc]  # the package has no types
+    """A SortedList is a list of blocks with about 1,000 keys each. A view shares the blocks that it covers, so
+    `unshare` must precede each change while `shared_blocks` is not empty."""
+
+    def __init__(self, keys: Iterable[bytes] = ()) -> None:
+        super().__init__(keys)
+        self.shared_blocks: set[int] = set()
+        """By `id`."""
+        self._views: WeakSet[Iterator[list[bytes]]] = WeakSet()
+
+    def view(self, first: int, last: int, *, reverse: bool = False) -> tuple[Iterable[bytes], bytes, bytes]:
+        """The keys at these positions as of now, and the lowest and the highest. It copies at most two blocks."""
+        first_block, start = self._pos(first)
+        if start + last - first <= len(self._lists[first_block]):
+            keys: list[bytes] = self._lists[first_block][start : start + last - first]
+            return reversed(keys) if reverse else keys, keys[0], keys[-1]
+        last_block, end = self._pos(last - 1)
+        inner = self._lists[first_block + 1 : last_block]
+        blocks = [self._lists[first_block][start:], *inner, self._lists[last_block][: end + 1]]
+        source = (block for block in (reversed(blocks) if reverse else blocks))  # a generator can be referenced weakly
+        if inner:
+            self.shared_blocks.update(map(id, inner))
+            self._views.add(source)
+        return chain.from_iterable(map(reversed, source) if reverse else source), blocks[0][0], blocks[-1][-1]
+
+    def unshare(self, key: bytes) -> None:
+        """Copies the shared blocks that adding or removing the key may change: a small block joins its neighbour."""
+        if not self._views:
+            self.shared_blocks.clear()
+            return
+        position = min(bisect_left(self._maxes, key), len(self._maxes) - 1)
+        for number in range(max(0, position - 1), min(position + 2, len(self._lists))):
+            if id(block := self._lists[number]) in self.shared_blocks:
+                self.shared_blocks.remove(id(block))
+                self._lists[number] = block.copy()
+
+    def remove_run(self, first: bytes, count: int) -> None:
+        """Removes consecutive keys. `del` with a slice takes 1.3 us for each, or copies the whole index."""
+        while count:
+            if self.shared_blocks:
+                self.unshare(first)
+            position = bisect_left(self._maxes, first)
+            keys = self._lists[position]
+            offset = bisect_left(keys, first)
+            taken = min(count, len(keys) - offset)
+            del keys[offset + 1 : offset + taken], self._index[:]
+            self._len -= taken - 1
+            self._delete(position, offset)  # restores the invariants
+            count -= taken
