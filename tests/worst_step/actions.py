@@ -125,12 +125,14 @@ def keys(member, count, value_bytes, leased, shape):
         member.send_writes([nested(shape, puts)])
 
 
-@kind(HISTORIES, keeps=("first", "last"))
+@kind(HISTORIES, keeps=("spread", "ends", "first", "last"))
 def drain(member, keeps):
-    """Deletes all but three keys, as a consumer of a queue does."""
-    stored = len(member.tenant.store.mvcc.current.index)
-    start, end = (key(3), b"k0") if keeps == "first" else (key(0), key(max(0, stored - 3)))
-    member.send_writes([rpc.DeleteRangeRequest(key=start, range_end=end)])
+    """Deletes all but three keys, as a consumer of a queue does. A scan has to pass the deleted keys between them."""
+    last = max(2, len(member.tenant.store.mvcc.current.index) - 1)
+    survivors = {"spread": (0, last // 2, last), "ends": (0, 1, last), "first": (0, 1, 2)}
+    kept = survivors.get(keeps, (last - 2, last - 1, last))
+    gaps = zip((0, *(number + 1 for number in kept)), (*map(key, kept), b"k0"), strict=True)
+    member.send_writes(rpc.DeleteRangeRequest(key=key(first), range_end=end) for first, end in gaps)
 
 
 @kind(HISTORIES, count=(1000, 10_000, 50_000), value_bytes=(8, 5000))
