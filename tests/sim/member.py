@@ -533,6 +533,7 @@ def member_config(base: Config, settings: Settings, name: str) -> Config:
         quota_backend_bytes=settings.quota_bytes,
         watch_progress_notify_interval_s=2.0,
         enable_v2=settings.v2,
+        allow_v2_without_auth=settings.v2,  # the v2 clients have no users
         enable_grpc_gateway=False,
         feature_gates=base.feature_gates | ({"LeaseCheckpoint"} if settings.lease_checkpoints else set()),
     )
