@@ -25,7 +25,7 @@ HISTORY_CHANCES = {
 }
 """In the order in which they occur."""
 
-READS_PER_CASE = 20
+READS_PER_CASE = 60
 WRITES_PER_CASE = 8
 
 
