@@ -30,14 +30,15 @@ def search(args):
     """Prints each step above the bound, and returns the longest of all."""
     bound_s, deadline, worst = args.bound_ms / 1000, time.monotonic() + args.seconds, None
     for seed in range(args.seed, args.seed + args.seeds):
-        floor_s = 0 if worst is None else min(bound_s, worst.step.cpu_s)
-        finds = finds_in(generate(seed), floor_s)
+        finds = finds_in(generate(seed), bound_s)
         above = [find for find in finds if find.step.cpu_s > bound_s]
         print(f"seed {seed}: {'MISSED' if above else 'ok'}", *map(describe, above), sep="\n  ", flush=True)
-        if finds and (worst is None or finds[0].step > worst.step):
+        if worst is None or finds[0].step > worst.step:
             worst = finds[0]
         if time.monotonic() >= deadline:
             break
+    if worst.step.cpu_s <= bound_s:  # it may have been replayed only once
+        return finds_in(worst.case, 0)[0]
     return worst
 
 

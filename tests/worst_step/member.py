@@ -28,7 +28,7 @@ from kvorum.node.watch.process import Watch
 from tests.node.apply.fakes import FRONT, FakeLinks, parse_replies
 from tests.node.apply.parking.member import ParkingMember, keyspace_at
 
-READ_BUDGET_S = 0.5
+READ_BUDGET_S = 0.2
 """Then the client cancels its reads, whose further slices would be like the earlier ones."""
 
 WRITE_BUDGET_S = 5.0

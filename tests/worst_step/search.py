@@ -95,9 +95,9 @@ def least_steps(case, floor_s, replay=replay):
 
 
 def finds_in(case, floor_s, replay=replay):
-    """The actions with a step above `floor_s`, the longest first."""
+    """The actions' steps, the longest first. Only those above `floor_s` are sure to be the least of REPLAYS."""
     steps = least_steps(case, floor_s, replay)
-    finds = [Find(step, case[: position + 1]) for position, step in enumerate(steps) if step.cpu_s > floor_s]
+    finds = [Find(step, case[: position + 1]) for position, step in enumerate(steps)]
     return sorted(finds, key=lambda find: find.step, reverse=True)
 
 
