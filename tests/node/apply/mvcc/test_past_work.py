@@ -83,3 +83,14 @@ def test_past_lists_are_exact_while_their_caches_evict(store, monkeypatch, max_b
         assert (list(page.kvs), page.count) == (expected[:5], len(expected))
     chunks = store.store.mvcc.deltas.log._chunks
     assert sum(chunk.size_bytes for chunk in chunks) <= max_bytes // 4
+
+
+def test_step_of_a_hash_reads_few_large_values(store):
+    for number in range(12):
+        store.put(b"large/%d" % number, bytes(1 << 20))
+    store.commit()
+    for read in (store.store.begin_hash_kv(b""), store.store.begin_hash()):
+        steps = 1
+        while read.step(1000) is None:
+            steps += 1
+        assert steps >= 6
