@@ -113,10 +113,11 @@ def members(name, *settings):
         ),
         (members(QUOTA, ("4GiB", "flag"), ("2GiB", "default")), {}, "`kvorumctl cluster update --quota=4GiB`. On m0,"),
         (
-            members(RETENTION, ("7 revisions", "flag"), ("none", "default")),
+            members(RETENTION, ("7 revisions", "flag"), ("7 revisions", "flag"), ("none", "default")),
             {},
             "update --auto-compaction-mode=revision --auto-compaction-retention=7`",
         ),
+        (members(RETENTION, ("7 revisions", "flag"), ("none", "default")), {}, "--auto-compaction-retention=VALUE`"),
         (members("max-txn-ops", ("128", "flag"), ("256", "flag")), {}, "128 at m0; 256 at m1"),
         (members("max-request-bytes", ("1", "flag"), ("2", "flag")), {}, "--max-request-bytes=VALUE"),
         (members("election-timeout", ("1000", "flag"), ("5000", "flag")), {}, "--election-timeout=VALUE"),

@@ -28,7 +28,7 @@ OPTIONAL = {
     "own load": "/proc/self/statm /proc/self/schedstat",
     "processes": "/proc/*/stat /proc/*/status /proc/*/limits /proc/*/cmdline /proc/self/cmdline /proc/net",
     "threads": "/proc/*/task /proc/*/task/* /proc/*/task/*/children",
-    "installer": "/proc/*/fd /proc/sys/net/ipv4/ip_unprivileged_port_start",
+    "installer": "/proc/*/fd /proc/self/mountinfo /proc/sys/net/ipv4/ip_unprivileged_port_start",
     "procfs": "/proc /proc/*",
 }
 ALL_OPTIONAL = " ".join(OPTIONAL.values()).split()

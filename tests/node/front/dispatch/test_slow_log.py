@@ -119,7 +119,7 @@ def test_slow_call_is_logged_with_etcd_request_stats_fields() -> None:
 def test_every_unary_client_op_has_grpc_method_name() -> None:
     streams = {Op.STREAM_CREDIT, Op.RANGE_STREAM, Op.LEASE_KEEP_ALIVE, Op.REVISION_EVENTS, Op.VALUES, Op.RENEW_PIN}
     internal = {Op.PUBLISH, Op.CLUSTER_VERSION, Op.LEASE_CHECKPOINT, Op.RETIRE_ALL, Op.COMPACTION_HASHES}
-    internal.add(Op.BUMP_REVISION)
+    internal |= {Op.BUMP_REVISION, Op.RAISE_REVISION}
     parts = {Op.AUTHENTICATE, Op.PASSWORD, Op.TOKEN, Op.MAY_READ, Op.IS_ROOT, Op.IS_USER, Op.ACCESS, Op.LEADER_BARRIER}
     parts.add(Op.CHECK_WATCHES)
     parts.add(Op.SHARE_RATES)  # one call is a local check and a query of the leader
