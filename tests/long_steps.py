@@ -1,6 +1,6 @@
 """The process's record of long steps, reset and on a virtual clock."""
 
-from kvorum.base.runtime.long_steps import LongSteps, long_steps
+from kvorum.base.telemetry.long_steps import LongSteps, long_steps
 
 WARNING = "a long step delayed other requests"
 """A busy machine can cause it in any test with real processes."""

@@ -18,7 +18,7 @@ from inspect import GEN_CLOSED, getgeneratorstate, isgenerator
 from math import inf
 from typing import Final, Protocol
 
-from kvorum.base.runtime.long_steps import MIN_CAUSE_S, long_steps
+from kvorum.base.telemetry.long_steps import MIN_CAUSE_S, long_steps
 from kvorum.base.wire.admission.retry_order import RetryQueue
 from kvorum.node.apply.machine.keyspace_machine import KeyspaceMachine
 from kvorum.node.apply.machine.state_machine import StateMachine

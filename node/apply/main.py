@@ -9,8 +9,8 @@ from functools import partial
 
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import Collector
-from kvorum.base.runtime.long_steps import MIN_STEP_S, long_steps
 from kvorum.base.telemetry.log import Level, Logger
+from kvorum.base.telemetry.long_steps import MIN_STEP_S, long_steps
 from kvorum.node.apply.builder import ApplyComponents
 from kvorum.node.apply.host.host import ProcessHost, Stopped
 from kvorum.node.apply.loop import Apply

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from kvorum.base.runtime.long_steps import MIN_CAUSE_S, long_steps
+from kvorum.base.telemetry.long_steps import MIN_CAUSE_S, long_steps
 
 SLICE_S: Final = 0.003
 """A keyspace's requests are executed on arrival until it has used this much in a round, or is this far ahead."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from kvorum.base.runtime.long_steps import MIN_CAUSE_S, long_steps
+from kvorum.base.telemetry.long_steps import MIN_CAUSE_S, long_steps
 from kvorum.node.apply.machine.context import Handler
 from kvorum.node.apply.metrics import ApplyMetrics
 from kvorum.node.apply.mvcc.steps import Reply, Steps, advance

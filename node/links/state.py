@@ -8,8 +8,8 @@ from typing import Any, Final
 import orjson
 
 from kvorum.base.runtime.collector import collector_metrics
-from kvorum.base.runtime.long_steps import LONGEST_STEP, long_steps
 from kvorum.base.telemetry.log_output import dropped_lines
+from kvorum.base.telemetry.long_steps import LONGEST_STEP, long_steps
 from kvorum.node.links.frames import HEADER_BYTES, STATE_REQUEST, Frame, Kind
 
 States = dict[int, dict[str, Any]]

@@ -9,7 +9,7 @@ from bisect import bisect_left
 from typing import Any, Final
 
 from kvorum.base.runtime.collector import COLLECTED
-from kvorum.base.runtime.long_steps import LONGEST_STEP
+from kvorum.base.telemetry.long_steps import LONGEST_STEP
 from kvorum.base.telemetry.series import MetricValues as MetricValues
 from kvorum.base.telemetry.series import Series, SeriesType, counter, gauge
 from kvorum.base.wire.admission.pool import MEMORY_SERIES

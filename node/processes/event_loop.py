@@ -9,9 +9,9 @@ from typing import Final, Protocol
 
 from kvorum.base.runtime.collector import Collector
 from kvorum.base.runtime.fd_limits import FdMonitor
-from kvorum.base.runtime.long_steps import MIN_STEP_S, TickDelay, long_steps
 from kvorum.base.runtime.server_loop import new_server_loop
 from kvorum.base.telemetry.log import Logger
+from kvorum.base.telemetry.long_steps import MIN_STEP_S, TickDelay, long_steps
 from kvorum.node.links.link_zmq import Links, LoopReader
 from kvorum.node.processes.child import ChildContext, Role
 

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import Collector
-from kvorum.base.runtime.long_steps import MIN_STEP_S, long_steps
 from kvorum.base.telemetry.log import Logger
+from kvorum.base.telemetry.long_steps import MIN_STEP_S, long_steps
 from kvorum.node.links.frames import Kind, Process
 from kvorum.node.links.link import Streams
 from kvorum.node.links.link_zmq import Arrivals, BlockingReader, Links

@@ -10,7 +10,7 @@ scrape_configs:
       - targets: ["10.0.0.10:2379", "10.0.0.11:2379", "10.0.0.12:2379"]
         labels: {cluster: main}
 
-  # A proxy that serves keyspaces has metrics only at its --metrics-addr.
+  # A proxy with keyspaces or prefix tenants has metrics only at its --metrics-addr.
   - job_name: kvorum-proxy
     metrics_path: /proxy/metrics
     static_configs:

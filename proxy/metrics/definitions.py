@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.base.runtime.collector import COLLECTED
-from kvorum.base.runtime.long_steps import LONGEST_STEP
+from kvorum.base.telemetry.long_steps import LONGEST_STEP
 from kvorum.base.telemetry.series import MetricValues, counter, gauge
 from kvorum.base.wire.admission.pool import MEMORY_SERIES
 

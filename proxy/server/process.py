@@ -18,12 +18,12 @@ from kvorum.base.quoting import quoted
 from kvorum.base.runtime import malloc
 from kvorum.base.runtime.collector import YOUNG_INTERVAL_S, Collector, collector_metrics
 from kvorum.base.runtime.fd_limits import FdMonitor
-from kvorum.base.runtime.long_steps import LONGEST_STEP, TickDelay, long_steps
 from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.server_loop import new_server_loop
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.telemetry.log import MUTED, Logger
 from kvorum.base.telemetry.log_output import dropped_lines
+from kvorum.base.telemetry.long_steps import LONGEST_STEP, TickDelay, long_steps
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.upstream.endpoints import Endpoints

@@ -14,8 +14,8 @@ LAYERS = (
     # The base.
     ("kvorum.errors", "kvorum.pb", "kvorum.base"),
     ("kvorum.base.protocol",),
-    ("kvorum.base.tenancy", "kvorum.base.etcd_files"),
     ("kvorum.base.telemetry",),
+    ("kvorum.base.tenancy", "kvorum.base.etcd_files"),
     ("kvorum.base.runtime",),
     ("kvorum.base.cli",),
     ("kvorum.base.net",),

@@ -130,7 +130,9 @@ def monitored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredClu
     tenants.write_text(TENANTS)
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(running_cluster(Kind.KVORUM, 2, {"metrics": "extensive"}))
-        proxy = stack.enter_context(running_proxy(Kind.KVORUM, cluster.addresses, {"namespaces-file": str(tenants)}))
+        proxy_metrics = f"127.0.0.1:{stack.enter_context(Port()).number}"
+        proxy_flags = {"namespaces-file": str(tenants), "metrics-addr": f"http://{proxy_metrics}"}
+        proxy = stack.enter_context(running_proxy(Kind.KVORUM, cluster.addresses, proxy_flags))
         gateway_metrics = f"127.0.0.1:{stack.enter_context(Port()).number}"
         gateway = stack.enter_context(
             running_gateway(Kind.KVORUM, cluster.addresses, {"metrics-addr": gateway_metrics})
@@ -138,7 +140,7 @@ def monitored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MonitoredClu
         settings = yaml.safe_load((FOLDER / "prometheus.yml").read_text())
         settings["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
         settings["rule_files"] = [str(FOLDER / "alerts.yml")]
-        targets = {"etcd": cluster.addresses, "kvorum-proxy": [proxy.address], "kvorum-gateway": [gateway_metrics]}
+        targets = {"etcd": cluster.addresses, "kvorum-proxy": [proxy_metrics], "kvorum-gateway": [gateway_metrics]}
         targets["kvorum-backup"] = []
         for job in settings["scrape_configs"]:
             job["static_configs"][0]["targets"] = targets.pop(job["job_name"])

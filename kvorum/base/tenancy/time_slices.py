@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from kvorum.base.runtime.long_steps import MIN_CAUSE_S, MIN_STEP_S, long_steps
+from kvorum.base.telemetry.long_steps import MIN_CAUSE_S, MIN_STEP_S, long_steps
 from kvorum.base.timers import CallSoon
 
 SLICE_S: Final = 0.002

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol.keyspaces import ANY_EPOCH
-from kvorum.base.runtime.long_steps import MIN_CAUSE_S
+from kvorum.base.telemetry.long_steps import MIN_CAUSE_S
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.host.host import Job
 from kvorum.node.apply.keyspaces.rate_shares import RateShares

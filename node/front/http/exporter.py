@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from kvorum.base.runtime.long_steps import LONGEST_STEP
+from kvorum.base.telemetry.long_steps import LONGEST_STEP
 from kvorum.base.telemetry.prometheus import render_series
 from kvorum.base.telemetry.series import MetricValues, add_metric_values, sum_metrics
 from kvorum.errors import CODE_NAMES

@@ -17,7 +17,7 @@ from time import monotonic
 from types import MappingProxyType
 from typing import Any, Final, cast
 
-from kvorum.base.runtime.long_steps import MIN_STEP_S, long_steps
+from kvorum.base.telemetry.long_steps import MIN_STEP_S, long_steps
 from kvorum.base.wire.admission.accounts import CONNECTION_BYTES, CONNECTIONS
 from kvorum.base.wire.admission.output import STALL_BYTES, Backlog
 from kvorum.base.wire.admission.pool import MIN_SEND_BUFFER_BYTES, MemoryPool

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.base.runtime.long_steps import LOG_INTERVAL_S, PERIOD_S, TickDelay
+from kvorum.base.telemetry.long_steps import LOG_INTERVAL_S, PERIOD_S, TickDelay
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from tests.long_steps import observed_steps
 
