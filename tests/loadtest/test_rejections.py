@@ -272,7 +272,7 @@ def stalled_response(protocol, call):
 def tenant_connections(protocol, _call):
     """The call has identified its tenant, whose only connection is another one."""
     tenants = TenantInput(TimeSlices(asyncio.get_running_loop().call_soon, time.monotonic), lambda _: "a", lambda _: 1)
-    tenants.join("a")
+    tenants.move(None, "a")
     protocol._find_input_share(tenants)
     protocol.write()
 

@@ -84,4 +84,6 @@ def test_http_endpoint_with_certificates_is_named_as_the_cause(names, line, tmp_
             wait_for(lambda: "use https://" in log.read_text() or process.poll() is not None)
         finally:
             process.kill()
-    assert "has http://, which disables TLS" in log.read_text() and "pass --" not in log.read_text()
+    # A command that runs as a service does not start.
+    cause = "cacert has no effect on the http:// URLs" if " follow " in line else "has http://, which disables TLS"
+    assert cause in log.read_text() and "pass --" not in log.read_text()

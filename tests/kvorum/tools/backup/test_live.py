@@ -143,11 +143,12 @@ def test_exported_cluster_restores_with_v2_keys_and_keyspaces_and_is_backed_up_a
         promoted = json.loads(run([*promote, *flags_of(restored)]))["revision"]
         with root_client(restored) as db, Client(restored.addresses, keyspace="alpha") as alpha:
             assert (db.get("k").value, alpha.get("k").value) == (b"1", b"tenant")
+            raised = db.status().revision
             assert V2(restored.addresses[0]).call("GET", "keys/old", headers=CLOSE).json["node"]["value"] == "v2"
             with following(backup, *flags_of(restored)):
                 wait_for_revision(backup, promoted, "alpha")
                 wait_until(lambda: len(periods(backup)) == 2, "a new base", TIMEOUT_S)
-    assert periods(backup)[1] == (1_000_000_002, 1_000_000_002)
+    assert periods(backup)[1] == (raised, raised) and raised > 2**32
     before, after = (timeline.origin for timeline in timelines(backup))
     assert before.began_empty and after.ancestors == [before.id] != [after.id]
     with start_kvorum_cluster(1) as other:
