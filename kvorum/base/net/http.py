@@ -15,11 +15,19 @@ RESPONSE_MAX_BYTES: Final = 1 << 20
 """Enough for a list of about 5,000 members."""
 
 
+class _Response(http.client.HTTPResponse):
+    """Can be closed although Ctrl-C has interrupted its constructor. Otherwise its finalizer prints a traceback."""
+
+    fp = None  # type: ignore[assignment]
+
+
 class Connection(http.client.HTTPConnection):
     """A connection to (host, port) or to a Unix socket's path, with TLS if there is a `context`.
 
     `timeout_s` applies to each socket operation. `local_host` is the source address, if it is of the server's family.
     """
+
+    response_class = _Response
 
     def __init__(
         self,
