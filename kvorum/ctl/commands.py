@@ -4,55 +4,13 @@ from typing import Final
 
 from kvorum.base.cli import completion
 from kvorum.base.cli.commands import Command
-from kvorum.base.cli.flags import INT, STRINGS, Flag, duration, number, switch, text
-from kvorum.ctl.backup_commands import BACKUP, FROM_URL, KEY_FILE, TO_REVISION, TO_TIME
-from kvorum.ctl.client_commands import CERTIFICATE, CLIENT
-from kvorum.ctl.cluster_commands import CLUSTER
+from kvorum.base.cli.flags import Flag, duration, number, switch, text
+from kvorum.ctl.flags import ALL_FORMATS, FROM_URL, GLOBAL_FLAGS, KEY_FILE, TO_REVISION, TO_TIME, YES
 from kvorum.ctl.guide import arrange
-from kvorum.ctl.keyspace_commands import YES
-from kvorum.ctl.operator_commands import KEYSPACE, MIGRATE, REPLICA
-from kvorum.ctl.secret_commands import SECRET
-
-ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
-PRETTY: Final = "pretty"
-"""The format `simple` for people: with aligned columns, and on a terminal with colours, prompts and progress bars."""
-
-GLOBAL_FLAGS: Final = (
-    Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated gRPC endpoints of the cluster."),
-    text(
-        "write-out",
-        "Output format: simple, pretty, json, fields, table or protobuf.",
-        "simple",
-        "w",
-        (*ALL_FORMATS, PRETTY),
-    ),
-    switch("hex", "Print byte strings in hexadecimal."),
-    duration("command-timeout", "Timeout for each request, including the time to connect.", 5),
-    duration("dial-timeout", "Timeout for authentication.", 2),
-    duration("keepalive-time", "Idle time before a keepalive ping is sent.", 2),
-    duration("keepalive-timeout", "Timeout for the response to a keepalive ping.", 6),
-    Flag("max-request-bytes", INT, 0, "Maximum request size in bytes; 0 means 2 MiB."),
-    Flag("max-recv-bytes", INT, 0, "Maximum response size in bytes; 0 means 2 GiB."),
-    text("user", "User for authentication, as NAME or NAME:PASSWORD; prompts for a missing password."),
-    text("password", "Password for authentication; --user is then only the name."),
-    text("auth-jwt-token", "JWT for authentication, instead of a user and password."),
-    text("keyspace", "Named keyspace to use, through the members; --user is then the cluster's operator."),
-    text("keyspace-user", "User inside --keyspace, as NAME or NAME:PASSWORD; prompts for a missing password."),
-    text("cacert", "CA bundle for verifying server certificates."),
-    text("cert", "TLS client certificate file (mTLS)."),
-    text("key", "TLS private key file for --cert."),
-    switch("insecure-transport", "Connect without TLS unless an endpoint or TLS flag requires it.", default=True),
-    switch("insecure-skip-tls-verify", "Do not verify server certificates. For testing only."),
-    text("discovery-srv", "Domain for DNS SRV discovery of the endpoints.", short="d"),
-    text("discovery-srv-name", "Suffix of the service name for DNS SRV discovery."),
-    switch(
-        "insecure-discovery",
-        "Accept any SRV record, also without TLS. With a login or TLS flags, only if this is set explicitly.",
-        default=True,
-    ),
-    switch("debug", "Print the effective settings to standard error."),
-)
-"""Global flags. Each has environment variables, such as KVORUMCTL_ENDPOINTS and ETCDCTL_ENDPOINTS."""
+from kvorum.ctl.subcommands.cluster.flags import CLUSTER
+from kvorum.ctl.subcommands.copying.flags import BACKUP, MIGRATE, REPLICA
+from kvorum.ctl.subcommands.security.flags import CERTIFICATE, SECRET
+from kvorum.ctl.subcommands.tenants.flags import KEYSPACE
 
 _TABLE_FORMATS: Final = ("simple", "json", "fields", "table")
 _KV_FORMATS: Final = ("simple", "json", "fields", "protobuf")
@@ -138,7 +96,7 @@ WATCH: Final = Command(
 REVERT: Final = Command(
     "revert",
     "Write a key or a range of keys back to an earlier state, from history or from a backup.",
-    "kvorum.ctl.revert.command:revert",
+    "kvorum.ctl.subcommands.revert.command:revert",
     "KEY [END]",
     (
         _PREFIX,
@@ -182,10 +140,10 @@ def _benchmark(name: str, help: str, *flags: Flag) -> Command:
 _PEER_URLS: Final = text("peer-urls", "Comma-separated peer URLs of the member.")
 _MEMBER: Final = "kvorum.ctl.subcommands.cluster.members"
 _MAINTENANCE: Final = "kvorum.ctl.subcommands.cluster.maintenance"
-_ENDPOINTS: Final = "kvorum.ctl.subcommands.cluster.endpoints"
+_ENDPOINTS: Final = "kvorum.ctl.subcommands.inspect.endpoints"
 _LEASES: Final = "kvorum.ctl.subcommands.data.leases"
 _SAVE: Final = "kvorum.ctl.subcommands.cluster.snapshots:save"
-_USERS: Final = "kvorum.ctl.subcommands.cluster.auth"
+_USERS: Final = "kvorum.ctl.subcommands.security.auth"
 
 _RESTORE_FLAGS: Final = (
     *(text(name, "") for name in ("data-dir", "wal-dir", "name", "initial-cluster", "initial-cluster-token")),
@@ -202,6 +160,49 @@ _NEW_USER_FLAGS: Final = (
     switch("no-password", "Create a user without a password, for certificate authentication only."),
     switch("pattern", "Create a pattern such as 'agent-*', whose roles apply to certificates that name no user."),
     _INTERACTIVE,
+)
+
+_CLIENTS: Final = "kvorum.ctl.subcommands.inspect.clients"
+_CLIENT_ORDERS: Final = ("calls", "bytes", "lag", "unsent", "watches", "leases", "expiry", "ping")
+CLIENT: Final = Command(
+    "client",
+    "Show the clients of all members, and of the proxies that run with --credentials.",
+    commands=(
+        Command(
+            "list",
+            "List connections with their user, load, watches, leases and lag.",
+            f"{_CLIENTS}:list_clients",
+            "",
+            (
+                text("sort", f"Column to sort by: {', '.join(_CLIENT_ORDERS)}.", "calls", values=_CLIENT_ORDERS),
+                number("limit", "Maximum number of clients to show, up to 1000.", 100),
+                text("name", "Show only the clients of this user, or of this prefix followed by *."),
+                text("address", "Show only the clients at this host, or host and port."),
+                text("server", "Show only the clients of the member or proxy with this name."),
+                text("watching", "Show only the clients that watch this key."),
+                text("lease", "Show only the client that renews this lease."),
+                text("lock", "Show only the client that holds this lock, or leads this election."),
+                text("expires-within", "Show only clients whose certificate expires within this period, such as 30d."),
+                switch(
+                    "old-ca", "Show only clients whose CA is no longer trusted, or is being replaced by a rotation."
+                ),
+                switch("with-proxies", "Also show the connections of these proxies to the members."),
+            ),
+            long_help=(
+                "Needs the root role. Rates are measured over one second, and lag is in revisions. --keyspace selects "
+                "one keyspace's clients. It names each server that has not responded, and then exits with 1."
+            ),
+            formats=("simple", "json", "table"),
+        ),
+        Command(
+            "show",
+            "Show the connections at an address or of a name, with their watches and leases.",
+            f"{_CLIENTS}:show",
+            "ADDRESS|NAME",
+            formats=("simple", "json"),
+        ),
+    ),
+    shortest_prefix="cli",
 )
 
 ROOT: Final = Command(
@@ -554,7 +555,7 @@ ROOT: Final = Command(
         Command(
             "audit",
             "Search the audit logs of members and proxies for who changed a key, or causes the load.",
-            "kvorum.ctl.subcommands.cluster.audit:audit",
+            "kvorum.ctl.subcommands.inspect.audit:audit",
             "FILE…",
             (
                 text("key", "Show the calls that changed this key or tried to, also by a range or a lease."),
@@ -587,7 +588,7 @@ ROOT: Final = Command(
         Command(
             "top",
             "Show live metrics of all members.",
-            "kvorum.ctl.subcommands.cluster.top:top",
+            "kvorum.ctl.subcommands.inspect.top:top",
             "",
             (
                 duration("interval", "Refresh interval.", 2),

@@ -1,4 +1,4 @@
-"""Retries and range reads for kvorumctl commands that make many calls, and must outlast rate limits and failovers."""
+"""Calls, range reads and deletions for long kvorumctl commands, which must outlast rate limits and failovers."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
+from functools import partial
 from itertools import islice
 from typing import Final, cast
 
@@ -13,9 +14,12 @@ from google.protobuf.message import Message
 
 from kvorum import AsyncClient, Busy, Compacted, EtcdError, NoSpace, Timeout, Unavailable, errors
 from kvorum.base.backoff import Backoff
+from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.protocol import methods
+from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.tenancy.limit_errors import names_rate_limit
 from kvorum.client import api
+from kvorum.ctl.session import argument_bytes
 from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeStreamResponse
@@ -35,6 +39,9 @@ STALL_S: Final = 60.0
 
 PAGE_BYTES: Final = 4 << 20
 MAX_PAGE_KEYS: Final = 2000
+
+BATCH_KEYS: Final = 1000
+BATCH_BYTES: Final = 4 << 20
 
 
 class Retries:
@@ -151,3 +158,22 @@ async def _pages(client: AsyncClient, request: RangeRequest) -> AsyncGenerator[S
         if not reply.more:
             return
         page.limit = max(1, min(4 * page.limit, MAX_PAGE_KEYS, page.limit * PAGE_BYTES // reply.ByteSize()))
+
+
+async def delete_in_batches(client: AsyncClient, prefix: str, value_bytes: int) -> int:
+    """Deletes a prefix and returns the last revision. One large delete would stall the cluster's other clients."""
+    start, end = argument_bytes(prefix), end_of_prefix(argument_bytes(prefix))
+    limit = max(1, min(BATCH_KEYS, BATCH_BYTES // max(1, value_bytes)))
+
+    async def when_admitted[T](request: Callable[[], Awaitable[T]]) -> T:
+        return await with_retries(request, Retries(outage_s=0).wait)
+
+    with ProgressBar("deleting", 0) as progress:
+        while (
+            page := await when_admitted(partial(client.range, start=start, end=end, limit=limit, keys_only=True))
+        ).more:
+            progress.total = progress.total or page.count
+            next_key = page.items[-1].key + b"\0"
+            progress.advance((await when_admitted(partial(client.delete, start=start, end=next_key))).count)
+            start = next_key
+    return (await when_admitted(partial(client.delete, start=start, end=end))).revision

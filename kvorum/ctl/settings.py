@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.flags import DURATION, Flag, ParsedFlags
 from kvorum.base.cli.security_settings import empty_security_flags, is_security_setting
-from kvorum.ctl.operator_commands import OTHER_CLUSTER
+from kvorum.ctl.flags import OTHER_CLUSTER
 
 PREFIXES: Final = ("KVORUMCTL_", "ETCDCTL_")
 """Environment variable prefixes, in order of precedence."""

@@ -205,7 +205,7 @@ def _check_gateway(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Fi
 
 def _check_backup(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Findings:
     from kvorum.base.upstream.endpoints import parse_endpoint
-    from kvorum.ctl.subcommands.copying.backup import read_follow_flags
+    from kvorum.ctl.admin.backups import read_follow_flags
 
     read_follow_flags(flags)
     for warning in value_warnings(flags):

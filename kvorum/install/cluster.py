@@ -18,9 +18,9 @@ from kvorum.base.net import cluster_secret
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
 from kvorum.base.net.urls import parse_url
 from kvorum.client.blocking.locks import Lock
+from kvorum.ctl.admin.survey import Survey, survey
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session, create_client
-from kvorum.ctl.subcommands.cluster.survey import Survey, survey
 from kvorum.errors import Code
 from kvorum.install import credentials, env_file, own_files, steps
 from kvorum.install.interfaces import Peers

@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from kvorum.base.cli.commands import CommandFailed
+from kvorum.base.cli.commands import CommandFailed, find_command
 from kvorum.base.cli.flags import BadFlag, Flag, HelpRequested, ParsedFlags, parse
-from kvorum.ctl.backup_commands import BACKUP as BACKUP_COMMAND
-from kvorum.ctl.commands import GLOBAL_FLAGS
+from kvorum.ctl.commands import ROOT
+from kvorum.ctl.flags import GLOBAL_FLAGS
 from kvorum.ctl.settings import PREFIXES, env_variable
 from kvorum.gateway import command as gateway
 from kvorum.install import env_file
@@ -17,7 +17,7 @@ from kvorum.proxy.server import command as proxy
 FLAGS: Final[Mapping[Role, Sequence[Flag]]] = {
     PROXY: [flag for flag in proxy.FLAGS if flag.name != "validate-only"],
     GATEWAY: gateway.FLAGS,
-    BACKUP: (*GLOBAL_FLAGS, *next(command.flags for command in BACKUP_COMMAND.commands if command.name == "follow")),
+    BACKUP: (*GLOBAL_FLAGS, *find_command(ROOT, ["backup", "follow"])[0][-1].flags),
 }
 
 _VARIABLES: Final[Mapping[Role, Mapping[str, Sequence[str]]]] = {

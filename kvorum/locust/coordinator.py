@@ -26,9 +26,9 @@ from locust.rpc import Message
 from locust.runners import STATE_MISSING, MasterRunner
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_FAILED, CommandFailed
+from kvorum.base.runtime.durable_files import is_writable
 from kvorum.client.exceptions import EtcdError, PermissionDenied
 from kvorum.ctl.session import to_command_error
-from kvorum.ctl.subcommands.load.loadtest import is_writable
 from kvorum.locust.catalog import EMPTY_PREFIX
 from kvorum.locust.report import log, shortfalls, unmet_requirements
 from kvorum.locust.run import POLL_S, Phase, Run, Write, options_of

@@ -31,7 +31,7 @@ from kvorum.base.runtime.cpu_pressure import cpu_wait_s
 from kvorum.client.aio import AsyncClient
 from kvorum.client.blocking.runner import Runner
 from kvorum.client.exceptions import EtcdError, LeaseNotFound
-from kvorum.ctl.subcommands.load.scratch import delete_in_batches
+from kvorum.ctl.long_jobs import delete_in_batches
 from kvorum.locust.admin import admin_client
 from kvorum.locust.catalog import CUSTOM, Spec
 from kvorum.locust.client import Connection, ReportingClient

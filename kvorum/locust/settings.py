@@ -10,7 +10,8 @@ from typing import Final
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, Command, CommandFailed, Invocation
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.client.settings import Settings
-from kvorum.ctl.commands import GLOBAL_FLAGS, ROOT
+from kvorum.ctl.commands import ROOT
+from kvorum.ctl.flags import GLOBAL_FLAGS
 from kvorum.ctl.session import Session, create_client
 
 CALL_TIMEOUT_S: Final = 30.0

@@ -8,8 +8,8 @@ from kvorum.base.cli import completion
 from kvorum.base.cli.commands import Command
 from kvorum.base.cli.flags import DURATION, UINT, Flag, number, switch, text
 from kvorum.base.cli.main import main as run
-from kvorum.base.cli.revision_bump import BUMP_FLAGS
 from kvorum.base.runtime.utf8 import use_utf8
+from kvorum.ctl.flags import BUMP_FLAGS
 from kvorum.tools.short_process import prepare_short_process
 
 FORMATS: Final = ("simple", "json", "fields", "table")

@@ -66,6 +66,12 @@ VERSIONS = {"kvorum.__version__", "kvorum.API_VERSION"}
 
 SERVERS = ("kvorum.node", "kvorum.proxy", "kvorum.gateway")
 
+FAMILY = re.compile(r"kvorum\.ctl\.(subcommands\.\w+|console|v2)\b")
+"""The folder of a family of kvorumctl's commands."""
+
+COMMAND_TABLES = ("kvorum.ctl.command", "kvorum.ctl.commands")
+"""The modules that assemble kvorumctl from the families' flag tables."""
+
 RERUN_OTHER_TESTS = {"tests/proxy/watch/test_contract.py"}
 """Files that import test files in order to run their tests against another implementation."""
 
@@ -164,6 +170,30 @@ def test_package_does_not_import_what_it_must_work_without(importers, forbidden)
     for module, path in modules():
         if module.startswith(importers):
             assert not [name for name in imports(path) if name.startswith(forbidden)], module
+
+
+def family_of(name):
+    return match[1] if (match := FAMILY.match(name)) else None
+
+
+def test_only_its_own_modules_import_from_a_family_of_commands():
+    assert {"subcommands.data", "subcommands.security", "v2"} <= {family_of(module) for module, _ in modules()}
+    violations = [
+        f"{module} imports {name}"
+        for module, path in modules()
+        if module not in COMMAND_TABLES
+        for name in imports(path)
+        if family_of(name) not in (None, family_of(module))
+    ]
+    assert not violations, "move what both need to kvorum/ctl or kvorum/ctl/admin"
+
+
+def test_flag_tables_import_only_flags():
+    """Every command loads all of them."""
+    tables = [path for module, path in modules() if re.fullmatch(r"kvorum\.ctl\.(.*\.)?flags", module)]
+    assert tables
+    allowed = ("typing.", "kvorum.base.cli.commands.", "kvorum.base.cli.flags.", "kvorum.ctl.flags.")
+    assert not [name for path in tables for name in imports(path) if not name.startswith(allowed)]
 
 
 def test_every_entry_of_the_package_has_a_layer():

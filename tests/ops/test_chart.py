@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from kvorum.ctl.declarative.reader import read_declaration
+from kvorum.ctl.subcommands.declarative.reader import read_declaration
 from kvorum.node.cluster_settings import effective_retention
 from kvorum.node.flags import Start, parse
 from kvorum.pb.operator_pb2 import ClusterSettings

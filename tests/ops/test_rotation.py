@@ -20,7 +20,7 @@ from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import connection_flags, replica_command, running_replica, tool_path
 from loadtest.harness.secure_cluster import PASSWORD
 from tests.commands import TIMEOUTS, run
-from tests.kvorum.ctl.revert.backups import has_revision, wait_for_backup
+from tests.kvorum.ctl.subcommands.revert.backups import has_revision, wait_for_backup
 from tests.servers import COMMON_FLAGS
 from tests.waiting import DEADLINE_S
 

@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvorum import Client
 from kvorum.base.runtime.exit import TEMPORARY_CODE_VARIABLE
-from kvorum.ctl.subcommands.copying.operator import journal_priority
+from kvorum.ctl.context import journal_priority
 from loadtest.harness import processes
 from loadtest.harness.launcher import Port, wait_until
 from ops.container import check_health

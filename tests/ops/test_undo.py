@@ -15,9 +15,9 @@ from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import PASSWORD, SecureCluster
 from tests.clients.etcdctl import RunningCommand
 from tests.keyspaces import wait_for_catalogs
-from tests.kvorum.ctl.revert.backups import has_revision, wait_for_backup
 from tests.kvorum.ctl.sessions import Shell, parse_steps, sessions
 from tests.kvorum.ctl.side_by_side import KVORUMCTL
+from tests.kvorum.ctl.subcommands.revert.backups import has_revision, wait_for_backup
 from tests.servers import COMMON_FLAGS
 from tests.waiting import DEADLINE_S
 

@@ -1,21 +1,8 @@
-"""The flags with which an operator replaces a recovery's revision, which otherwise derives from the clock."""
-
-from typing import Final
+"""Reads the flags with which an operator replaces a recovery's revision, which otherwise derives from the clock."""
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
-from kvorum.base.cli.flags import UINT, Flag, ParsedFlags, switch
+from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.protocol.bumps import MAX_BUMP
-
-BUMP_FLAGS: Final = (
-    Flag(
-        "bump-revision",
-        UINT,
-        "",
-        "Add this amount to the revision, instead of deriving it from the clock. 0 keeps the revision and the "
-        "history, which is safe only if nothing was written after the snapshot.",
-    ),
-    switch("mark-compacted", "Compact the history before the new revision, as every revision bump must.", True),
-)
 
 
 def explicit_bump(flags: ParsedFlags) -> int | None:

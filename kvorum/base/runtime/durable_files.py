@@ -89,3 +89,11 @@ def _copy_permissions(old: Path, new: Path, mode: int) -> None:
         if sys.platform != "win32" and hasattr(os, "chown"):
             os.chown(new, status.st_uid, status.st_gid)
     new.chmod(mode)
+
+
+def is_writable(file: str) -> bool:
+    """Whether a result can be saved there. Otherwise a run would fail only at its end."""
+    path = Path(file)
+    if path.exists():
+        return not path.is_dir() and os.access(path, os.W_OK)
+    return path.parent.is_dir() and os.access(path.parent, os.W_OK)

@@ -19,10 +19,10 @@ from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.client import api
 from kvorum.client.keyspace import LIST
+from kvorum.ctl.admin.survey import DEFAULT_TIMEOUT_S, LIST_CLIENTS, MAX_URLS
 from kvorum.ctl.certificate_files import read_common_name
 from kvorum.ctl.console.calls import Calls
 from kvorum.ctl.session import PROBE_TIMEOUT_S, Session
-from kvorum.ctl.subcommands.cluster.survey import DEFAULT_TIMEOUT_S, LIST_CLIENTS, MAX_URLS
 from kvorum.errors import USER_EMPTY, USER_NOT_FOUND, Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import ListRequest, ShareRequest, ShareResponse

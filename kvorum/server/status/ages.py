@@ -1,5 +1,6 @@
 """The ages in a status."""
 
+import time
 from typing import Final
 
 DAY_S: Final = 86400
@@ -12,3 +13,8 @@ def format_age(seconds: float) -> str:
         if seconds >= 2 * unit_s:
             return f"{seconds / unit_s:.0f} {unit}"
     return f"{seconds:.0f} s"
+
+
+def format_time_left(expires_at: int) -> str:
+    left_s = expires_at - time.time()
+    return f"in {format_age(left_s)}" if left_s > 0 else "expired"

@@ -10,8 +10,8 @@ import pytest
 from kvorum import AsyncClient, Client, Unavailable
 from kvorum.base.cli.main import run
 from kvorum.client.watch import AsyncWatchReplies
+from kvorum.ctl import long_jobs
 from kvorum.ctl.commands import ROOT
-from kvorum.ctl.subcommands.load import scratch
 from kvorum.ctl.subcommands.load.benchmark_loads import PERCENTILES, Benchmark, Latencies
 from kvorum.errors import Code
 from loadtest.harness.launcher import wait_until
@@ -74,7 +74,7 @@ def test_latency_percentiles_are_exact_for_known_samples():
     ],
 )
 def test_benchmark_issues_expected_writes_and_cleans_up_in_batches(benchmark, db, monkeypatch, name, expected, writes):
-    monkeypatch.setattr(scratch, "BATCH_BYTES", 400)
+    monkeypatch.setattr(long_jobs, "BATCH_BYTES", 400)
     first = db.status().revision
     status, out, _ = benchmark(name, "-wjson", "--value-size=100", "--connections=2")
     assert (status, counts(out), json.loads(out)["error"]) == (0, expected, None)

@@ -4,7 +4,8 @@ import pytest
 
 from kvorum.base.cli.commands import flags_of, load_handler
 from kvorum.base.cli.main import run
-from kvorum.ctl.commands import ALL_FORMATS, ROOT
+from kvorum.ctl.commands import ROOT
+from kvorum.ctl.flags import ALL_FORMATS
 from tests.kvorum.ctl.command_paths import all_command_paths
 
 

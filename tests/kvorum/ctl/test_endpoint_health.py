@@ -8,7 +8,7 @@ from kvorum import errors
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
-from kvorum.ctl.subcommands.cluster import endpoints
+from kvorum.ctl.subcommands.inspect import endpoints
 from kvorum.pb.rpc_pb2 import AlarmResponse
 
 

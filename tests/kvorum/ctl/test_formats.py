@@ -13,7 +13,8 @@ import pytest
 from kvorum.base.cli import main
 from kvorum.base.cli.commands import parse_command_line
 from kvorum.ctl import session
-from kvorum.ctl.commands import ALL_FORMATS, ROOT
+from kvorum.ctl.commands import ROOT
+from kvorum.ctl.flags import ALL_FORMATS
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeResponse, ResponseHeader
 from tests.clients.etcdctl import CommandResult

@@ -4,7 +4,8 @@ import pytest
 
 from kvorum.base.cli.commands import CommandFailed, Invocation, parse_command_line
 from kvorum.base.cli.flags import parse
-from kvorum.ctl.commands import GET, GLOBAL_FLAGS, ROOT
+from kvorum.ctl.commands import GET, ROOT
+from kvorum.ctl.flags import GLOBAL_FLAGS
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import Tls, User, apply_environment, tls_of, user_of
 

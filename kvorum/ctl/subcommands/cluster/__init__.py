@@ -1,1 +1,1 @@
-"""The subcommands that inspect and administer a cluster."""
+"""The subcommands that create, check and maintain a cluster."""

@@ -11,9 +11,9 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
+from kvorum.ctl.context import OperatorContext, log, operator_command
 from kvorum.ctl.session import create_client
 from kvorum.ctl.subcommands.cluster.restore import POLL_S, RESTORE, ClusterRuns, WaitingMembers, wait_for_members
-from kvorum.ctl.subcommands.copying.operator import OperatorContext, log, operator_command
 from kvorum.errors import Code
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest
 from kvorum.pb.operator_pb2 import DescribeRequest, RestoreRecord

@@ -8,9 +8,9 @@ from kvorum import EtcdError
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.protocol.methods import JOIN_INIT
 from kvorum.client import api
-from kvorum.ctl.cluster_commands import RESTORE_FLAGS
 from kvorum.ctl.session import Session, to_command_error
 from kvorum.ctl.settings import reject_keyspace
+from kvorum.ctl.subcommands.cluster.flags import RESTORE_FLAGS
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.errors import Code
 from kvorum.pb.join_pb2 import InitRequest, InitResponse

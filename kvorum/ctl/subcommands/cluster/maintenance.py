@@ -39,8 +39,8 @@ def alarms(invocation: Invocation) -> None:
 
 def defragment(invocation: Invocation) -> int:
     from kvorum.base.durations import format_duration
+    from kvorum.ctl.admin.endpoints import target_endpoints
     from kvorum.ctl.session import LoginRejected, Session
-    from kvorum.ctl.subcommands.cluster.endpoints import target_endpoints
     from kvorum.pb.rpc_pb2 import DefragmentRequest
 
     session = Session(invocation)

@@ -21,6 +21,7 @@ from kvorum.base.protocol.methods import JOIN_RESTORE, JOIN_UPLOAD
 from kvorum.base.protocol.restored import as_restored, awaiting_promotion
 from kvorum.base.times import format_time
 from kvorum.client import api
+from kvorum.ctl.context import OperatorContext, log, operator_command
 from kvorum.ctl.session import create_client
 from kvorum.ctl.subcommands.cluster.init import MIN_TIMEOUT_S, TEMPORARY
 from kvorum.ctl.subcommands.cluster.restore_revocations import (
@@ -30,7 +31,6 @@ from kvorum.ctl.subcommands.cluster.restore_revocations import (
     revoke_in_keyspace,
 )
 from kvorum.ctl.subcommands.cluster.restore_source import Contents, Snapshot, open_source
-from kvorum.ctl.subcommands.copying.operator import OperatorContext, log, operator_command
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.errors import MEMBER_WAITING, Code
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest, RestoreResponse, UploadRequest

@@ -11,9 +11,9 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol.identities import EXPIRY_MARGIN_S
 from kvorum.base.quoting import quoted
 from kvorum.base.tenancy.tenant_settings import settings_error
-from kvorum.ctl.subcommands.cluster.certificates import REVOKE
-from kvorum.ctl.subcommands.copying.operator import OperatorContext
-from kvorum.ctl.subcommands.tenants.keyspaces import edit_settings
+from kvorum.ctl.admin.keyspace_settings import edit_settings
+from kvorum.ctl.admin.revocations import REVOKE
+from kvorum.ctl.context import OperatorContext
 from kvorum.pb.operator_pb2 import (
     CatalogEntry,
     EditRevocationsRequest,

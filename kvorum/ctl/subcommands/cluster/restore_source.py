@@ -19,8 +19,8 @@ from kvorum.base.etcd_files.contents import CATALOG_BUCKET, CATALOG_ENTRY, V2_BU
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.times import format_time
-from kvorum.ctl.subcommands.copying.backup import log_warnings, open_backup, target_of, write_interruptibly
-from kvorum.ctl.subcommands.copying.operator import log
+from kvorum.ctl.admin.backups import log_warnings, open_backup, target_of, write_interruptibly
+from kvorum.ctl.context import log
 from kvorum.pb.backup_pb2 import Timeline
 from kvorum.pb.operator_pb2 import CatalogEntry, RestoreRecord
 from kvorum.tools.backup.export import moment_ms, replay_cluster

@@ -91,7 +91,7 @@ async def _save(session: Session, client: AsyncClient, operator_keyspace: str | 
         await client.log_in(timeout=session.login_timeout_s)
         method = api.SNAPSHOT
         if operator_keyspace:
-            from kvorum.ctl.subcommands.tenants.as_operator import snapshot_method
+            from kvorum.ctl.admin.as_operator import snapshot_method
 
             method = await snapshot_method(client, operator_keyspace, session.login_timeout_s)
         with ProgressBar("saving", 0, enabled=session.is_pretty) as progress:

@@ -14,11 +14,11 @@ from kvorum.base.cli.tables import format_size
 from kvorum.base.cli.terminal import format_columns
 from kvorum.base.escapes import escape
 from kvorum.base.protocol.cluster_settings import QUOTA, RETENTION
+from kvorum.ctl.admin.survey import MISSING_METRICS, Survey, survey
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import reject_keyspace
-from kvorum.ctl.subcommands.cluster.survey import MISSING_METRICS, Survey, survey
 from kvorum.ctl.tls_hints import tls_hint
-from kvorum.server.status.ages import format_age
+from kvorum.server.status.ages import format_age, format_time_left
 from kvorum.server.status.facts import Facts
 from kvorum.server.status.summary import Cluster
 
@@ -108,11 +108,6 @@ def _proxy_row(proxy: dict[str, Any]) -> list[str]:
     expiry = format_time_left(proxy["certificate_expires_at"])
     cells = proxy["name"], proxy["address"], proxy["release"], clients, expiry, proxy["health"]
     return [escape(cell.encode()) for cell in cells]
-
-
-def format_time_left(expires_at: int) -> str:
-    left_s = expires_at - time.time()
-    return f"in {format_age(left_s)}" if left_s > 0 else "expired"
 
 
 def _format_expiry(expiry_s: float) -> str:

@@ -13,113 +13,57 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing
 from functools import partial
-from math import inf
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation, format_os_error
-from kvorum.base.cli.flags import ParsedFlags
+from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape
-from kvorum.base.times import format_time, parse_period_ms, parse_time_ms
-from kvorum.ctl.session import Session, argument_bytes, create_client
-from kvorum.ctl.settings import reject_keyspace, reject_unused_tls, tls_of
-from kvorum.ctl.subcommands.copying.operator import (
+from kvorum.base.times import format_time
+from kvorum.ctl.admin.backups import (
+    DEFAULT_KEYSPACE,
+    log_warnings,
+    open_backup,
+    open_objects,
+    read_follow_flags,
+    target_of,
+    write_interruptibly,
+)
+from kvorum.ctl.context import (
     EXIT_RESEED,
     WATCH_WINDOW_BYTES,
     OperatorContext,
     log,
+    now_ms,
     operator_command,
     show_status,
 )
+from kvorum.ctl.session import Session, argument_bytes, create_client
+from kvorum.ctl.settings import reject_keyspace, tls_of
 from kvorum.ctl.subcommands.copying.renewed_certificate import watch_certificate
-from kvorum.ctl.subcommands.load.scratch import on_first_signal
 from kvorum.ctl.text import backup_reports as reports
 from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import ForgetBackupRequest
 from kvorum.tools.backup import salvage
-from kvorum.tools.backup.export import moment_ms, older_data, replay_cluster, replay_keyspace, write_snapshot
+from kvorum.tools.backup.export import moment_ms, older_data, replay_cluster, replay_keyspace
 from kvorum.tools.backup.follow import ContinuousBackup
 from kvorum.tools.backup.instances import Instance, State
 from kvorum.tools.backup.interfaces import BackupError, StoreUnavailable, WrongBackup, WrongKey
 from kvorum.tools.backup.layout import keyspace_label
 from kvorum.tools.backup.observer import LIST_LEASES_S
-from kvorum.tools.backup.reader import Backup, Moment, Omission, Target
+from kvorum.tools.backup.reader import Backup, Omission, Target
 from kvorum.tools.backup.report import FORGET_BACKUP
-from kvorum.tools.backup.stores.keys import read_key_file
-from kvorum.tools.backup.stores.objects import Objects
-from kvorum.tools.backup.stores.retries import RetryingStore
-from kvorum.tools.backup.stores.urls import open_store
 from kvorum.tools.backup.verify import verify as verify_backup
 from kvorum.tools.backup.writer import TakeoverRule
 from kvorum.tools.source.interfaces import Connection, ReplicationError, run_with_background
 from kvorum.tools.source.network import ClusterConnection
 
-DEFAULT_KEYSPACE: Final = "-"
-MIN_RETENTION_MS: Final = 1000
 GRACE_MS: Final = 3_600_000
 """The time that an operator has to correct a mistyped --retention."""
-MIN_COMMIT_MS: Final = 100
-MAX_COMMIT_MS: Final = 3_600_000
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
-
-
-def _open_objects(flags: ParsedFlags, flag: str) -> Objects:
-    if not flags[flag]:
-        raise CommandFailed(f"--{flag} is required", EXIT_BAD_ARGUMENTS)
-    if "encryption-key-file" in flags.changed and not flags["encryption-key-file"]:  # such as an unset shell variable
-        raise CommandFailed("empty string is passed to --encryption-key-file option", EXIT_BAD_ARGUMENTS)
-    keys = read_key_file(flags["encryption-key-file"]) if flags["encryption-key-file"] else None
-    store = open_store(flags[flag], create=flag == "to")
-    return Objects(store if flag == "to" else RetryingStore(store, log), keys)  # `follow` has its own retries
-
-
-@asynccontextmanager
-async def open_backup(flags: ParsedFlags) -> AsyncIterator[Backup]:
-    """Opens the backup at --from. A BackupError within the context becomes CommandFailed."""
-    try:
-        yield await Backup.open(_open_objects(flags, "from"))
-    except BackupError as error:
-        raise CommandFailed(str(error)) from None
-
-
-def target_of(flags: ParsedFlags) -> Target:
-    """Returns the revision or time that --to-revision or --to-time selects."""
-    if {"to-time", "to-revision"} <= set(flags.changed):
-        raise CommandFailed("--to-time and --to-revision exclude each other", EXIT_BAD_ARGUMENTS)
-    if "to-time" in flags.changed:
-        try:
-            return Target(time_ms=max(1, parse_time_ms(flags["to-time"], _now_ms())))
-        except ValueError as error:
-            raise CommandFailed(f"--to-time: {error}", EXIT_BAD_ARGUMENTS) from None
-    if "to-revision" in flags.changed and flags["to-revision"] <= 0:
-        raise CommandFailed("--to-revision must be positive", EXIT_BAD_ARGUMENTS)
-    return Target(revision=flags["to-revision"])
-
-
-def _period_ms(flags: ParsedFlags, flag: str, expected: str, min_ms: int, max_ms: float = inf) -> int:
-    with suppress(ValueError):
-        if min_ms <= (period_ms := parse_period_ms(flags[flag])) <= max_ms:
-            return period_ms
-    raise CommandFailed(f'--{flag} must be a period {expected}, not "{flags[flag]}"', EXIT_BAD_ARGUMENTS)
-
-
-def read_follow_flags(flags: ParsedFlags) -> tuple[int, int]:
-    """Returns the retention and the commit interval in milliseconds. Raises CommandFailed."""
-    reject_keyspace(flags, "backup follow covers all keyspaces")
-    reject_unused_tls(flags)
-    if "instance" in flags.changed and not flags["instance"]:  # an unset shell variable must not fence the writer
-        raise CommandFailed("--instance must not be empty", EXIT_BAD_ARGUMENTS)
-    retention_ms = _period_ms(flags, "retention", "such as 36h or 7d", MIN_RETENTION_MS)
-    return retention_ms, _period_ms(flags, "commit-interval", "from 100ms to 1h", MIN_COMMIT_MS, MAX_COMMIT_MS)
 
 
 @operator_command
@@ -133,7 +77,7 @@ async def follow(context: OperatorContext) -> None:
         return aclosing(create_client(ClusterConnection, settings))
 
     try:
-        objects = _open_objects(flags, "to")
+        objects = open_objects(flags, "to")
     except BackupError as error:  # a service manager must not retry an invalid setting for ever
         raise CommandFailed(str(error), 1 if isinstance(error, StoreUnavailable) else EXIT_BAD_ARGUMENTS) from None
 
@@ -188,7 +132,7 @@ def _status(instance: Instance) -> str:
     uploaded = f"{format_size(writer.uploaded_bytes)} uploaded"
     if not writer.restorable_ms:
         return f"Taking the first base; {uploaded}"
-    age_s = max(0, _now_ms() - writer.restorable_ms) / 1000
+    age_s = max(0, now_ms() - writer.restorable_ms) / 1000
     return f"Restorable up to {format_time(writer.restorable_ms)}, {age_s:.1f} s ago; {uploaded}"
 
 
@@ -220,12 +164,6 @@ def _selected_names(session: Session, backup: Backup) -> list[str]:
 
 def _show(session: Session, text: str, fields: dict[str, Any]) -> None:
     session.write(json.dumps(fields) + "\n" if session.format == "json" else text)
-
-
-def log_warnings(warnings: list[str]) -> list[str]:
-    for warning in warnings:
-        log(f"Warning: {warning}")
-    return warnings
 
 
 @_reading_command
@@ -294,22 +232,3 @@ async def export(session: Session, backup: Backup) -> None:
     fields |= {"keyspaces": keyspaces, "older": older, "warnings": log_warnings(warnings)}
     fields["omissions"] = [warning for warning in warnings if isinstance(warning, Omission)]
     _show(session, "".join(lines), fields)
-
-
-async def write_interruptibly(
-    backup: Backup, path: Path, moments: Sequence[Moment], is_cluster: bool, progress: ProgressBar
-) -> int:
-    """Writes the snapshot in a thread, and returns its size. A signal stops it and removes the partial file."""
-    signals: list[None] = []
-
-    def on_progress() -> None:
-        if signals:
-            raise CommandFailed("interrupted; no file was written")
-        progress.advance(0)
-
-    try:
-        with on_first_signal(lambda: signals.append(None)):
-            tombstones = backup.index.tombstones
-            return await asyncio.to_thread(write_snapshot, path, moments, is_cluster, on_progress, tombstones)
-    except OSError as error:
-        raise CommandFailed(f"could not save the snapshot: {format_os_error(error)}") from None

@@ -23,12 +23,12 @@ from kvorum.base.quoting import quoted
 from kvorum.client import api
 from kvorum.client.exceptions import RolledBack
 from kvorum.client.values import Change, Event, KeyValue
+from kvorum.ctl.context import on_first_signal
 from kvorum.ctl.long_jobs import RETRY_DELAY_S, map_concurrently, with_retries
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, client_kwargs, create_client
 from kvorum.ctl.settings import EXIT_NO_LOGIN, Tls, parse_user
 from kvorum.ctl.subcommands.copying.mirror_leases import MirrorLeases
 from kvorum.ctl.subcommands.copying.mirror_recovery import read_bumps
-from kvorum.ctl.subcommands.load.scratch import on_first_signal
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest
 

@@ -9,15 +9,19 @@ import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import NoReturn
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.revision_bump import explicit_bump
 from kvorum.base.protocol.restored import has_unknown_cause, state_before_restore
-from kvorum.ctl.operator_commands import SEED
+from kvorum.ctl.admin.command_line import command_line
+from kvorum.ctl.admin.imports import new_importer
+from kvorum.ctl.context import OperatorContext, log, operator_command, prompt_yes_no, show_status
 from kvorum.ctl.settings import reject_unused_tls
 from kvorum.ctl.subcommands.copying import replica_all
-from kvorum.ctl.subcommands.copying.operator import OperatorContext, log, operator_command, prompt_yes_no, show_progress
-from kvorum.ctl.subcommands.copying.replica_shell import command_line, run_stop_command, stop_command_problem
+from kvorum.ctl.subcommands.copying.flags import SEED
+from kvorum.ctl.subcommands.copying.replica_shell import run_stop_command, stop_command_problem
+from kvorum.ctl.subcommands.copying.source import connect_source, leftover_checker
 from kvorum.ctl.text.replica_status import (
     forced_promotion_warning,
     format_pause,
@@ -37,6 +41,7 @@ from kvorum.tools.replication.standby.switch import with_shared_progress
 from kvorum.tools.source.etcd import open_source
 from kvorum.tools.source.interfaces import (
     RETRY_DELAY_S,
+    Host,
     ReplicationError,
     TransientError,
     WrongRole,
@@ -77,8 +82,8 @@ async def follow(context: OperatorContext) -> None:
 
 async def _follow_one(context: OperatorContext, on_start: Callable[[Follower], None]) -> None:
     """Follows the default keyspace or the one of --keyspace. Each seeding starts a new follower."""
-    source = await context.source()
-    leftovers = context.leftover_checker(source, consent=True)
+    source = await connect_source(context)
+    leftovers = leftover_checker(context, source, consent=True)
 
     async def drive(follower: Follower) -> None:
         on_start(follower)
@@ -95,7 +100,7 @@ async def _follow_one(context: OperatorContext, on_start: Callable[[Follower], N
         return await leftovers.find(client, await client.position(), await claim.target.describe())
 
     if name := context.session.keyspace:
-        importer = context.importer(context.keyspaces, name)
+        importer = new_importer(context, context.keyspaces, name)
         await follow_named(source, importer, context.settings, drive, reseed=context.flags["reseed"])
     else:
         await drive(Follower(source, await context.target(), context.host))
@@ -109,8 +114,8 @@ async def cutover(context: OperatorContext) -> None:
     stop_command, timeout_s = context.flags["stop-source"], context.freeze_timeout_s
     can_prompt = sys.stdin.isatty() or not stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)  # not /dev/null
     stop = partial(run_stop_command, stop_command) if stop_command else _prompt_for_stop if can_prompt else None
-    connection = await context.source()
-    leftovers = context.leftover_checker(connection, consent=context.flags["leave-behind"])
+    connection = await connect_source(context)
+    leftovers = leftover_checker(context, connection, consent=context.flags["leave-behind"])
     options = CutoverOptions(
         timeout_s,
         stop,
@@ -157,7 +162,7 @@ async def abort(context: OperatorContext) -> None:
     if replica_all.is_selected(context):
         await replica_all.abort(context)
         return
-    connection = await context.source()
+    connection = await connect_source(context)
     if context.flags["force"]:
         source = await open_source(connection)
         attempts = await source.freezing_attempts()
@@ -255,3 +260,15 @@ async def _other_keyspaces(context: OperatorContext) -> list[CatalogEntry]:
 
 def _subject(context: OperatorContext) -> str:
     return f'keyspace "{context.session.keyspace}"' if context.session.keyspace else "cluster"
+
+
+async def show_progress(follower: Follower, host: Host) -> NoReturn:
+    def status() -> str:
+        if (claim := follower.claim) is None:
+            return ""
+        text = f"Revision {claim.revision}, {max(0, claim.progress.source_revision - claim.revision)} behind"
+        if claim.progress.caught_up_ms:
+            text += f", lag {(host.now_ms() - claim.progress.caught_up_ms) / 1000:.1f} s"
+        return text
+
+    await show_status(status)

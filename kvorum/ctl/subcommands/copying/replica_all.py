@@ -1,50 +1,36 @@
-"""`kvorumctl replica … --all-keyspaces` and `keyspace move --all`: flags, prompts and output."""
+"""`kvorumctl replica … --all-keyspaces`: flags, prompts and output."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractContextManager, asynccontextmanager
+from collections.abc import Callable
 from functools import partial
-from io import StringIO
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
-from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.revision_bump import describe_rise
 from kvorum.base.protocol.restored import awaiting_promotion
-from kvorum.ctl.operator_commands import SETTINGS
-from kvorum.ctl.subcommands.copying.operator import LOG_PROGRESS_S, OperatorContext, log
-from kvorum.ctl.subcommands.copying.replica_shell import command_line
-from kvorum.ctl.subcommands.tenants.proxies import move_check
-from kvorum.ctl.text.replica_status import cluster_promotion_warning, format_cluster_status, format_pause, status_of
+from kvorum.ctl.admin.command_line import command_line
+from kvorum.ctl.admin.imports import concurrent_importers
+from kvorum.ctl.admin.results import report_results
+from kvorum.ctl.context import LOG_PROGRESS_S, OperatorContext, log
+from kvorum.ctl.flags import SETTINGS
+from kvorum.ctl.subcommands.copying.source import leftover_checker
+from kvorum.ctl.text.replica_status import cluster_promotion_warning, format_cluster_status, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.replication import recovery
 from kvorum.tools.replication.cutover import CutoverOptions
-from kvorum.tools.replication.importing import Importer, ProgressMeter
 from kvorum.tools.replication.leftovers import list_names
-from kvorum.tools.replication.move import Move
 from kvorum.tools.replication.standby import switch
 from kvorum.tools.replication.standby.follow import ClusterFollower
 from kvorum.tools.replication.standby.keyspace import Activity
-from kvorum.tools.replication.standby.results import DEFAULT, Result, Results
+from kvorum.tools.replication.standby.results import DEFAULT, Result
 from kvorum.tools.replication.standby.switch import Inventory
 from kvorum.tools.source.catalog import CatalogClient
-from kvorum.tools.source.interfaces import (
-    RETRY_DELAY_S,
-    Host,
-    TransientError,
-    run_with_background,
-)
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, TransientError, run_with_background
 from kvorum.tools.source.operator_client import OperatorClient
 
 _CONFLICTING: Final = ("source-keyspace", "stop-source", "keep-leases", *(flag.name for flag in SETTINGS))
-
-UNLISTED_TARGET = (
-    "Warning: at a proxy that does not list the target cluster, a client that selects a moved keyspace only by "
-    "its authority reaches the default keyspace."
-)
 
 
 def is_selected(context: OperatorContext) -> bool:
@@ -60,14 +46,6 @@ def is_selected(context: OperatorContext) -> bool:
 
 def _source(context: OperatorContext) -> CatalogClient:
     return CatalogClient(context.other_cluster("source", "source"), context.host)
-
-
-def _importers(context: OperatorContext, target: CatalogClient) -> Callable[[str], Importer]:
-    def hidden_bar(label: str, total: int) -> AbstractContextManager[ProgressMeter]:
-        return ProgressBar(label, total, file=StringIO())  # concurrent imports cannot share the terminal's line
-
-    importer = context.importer(target, "")._replace(meter=hidden_bar)
-    return lambda name: importer._replace(name=name)
 
 
 async def status(context: OperatorContext) -> None:
@@ -87,13 +65,13 @@ async def status(context: OperatorContext) -> None:
 async def follow(context: OperatorContext, on_start: Callable[[ClusterFollower], None]) -> None:
     source, target = _source(context), context.keyspaces
     reseed = context.flags["reseed"]
-    follower = ClusterFollower(source, target, _importers(context, target), context.host, reseed=reseed)
+    follower = ClusterFollower(source, target, concurrent_importers(context, target), context.host, reseed=reseed)
     on_start(follower)
 
     async def report() -> NoReturn:
         while follower.summary is None:
             await asyncio.sleep(RETRY_DELAY_S)
-        leftovers = context.leftover_checker(source.connection, consent=True)
+        leftovers = leftover_checker(context, source.connection, consent=True)
         await leftovers.report_if_possible(leftovers.v2_leftovers(OperatorClient(source.connection)))
         while True:
             await asyncio.sleep(LOG_PROGRESS_S)
@@ -104,56 +82,19 @@ async def follow(context: OperatorContext, on_start: Callable[[ClusterFollower],
     await run_with_background(follower.run(), report())
 
 
-@asynccontextmanager
-async def _reporting(
-    context: OperatorContext, hint: str, nothing: str, fields: Callable[[], dict[str, Any]] = dict
-) -> AsyncIterator[Results]:
-    """Prints each result at once, or all as JSON at the end, also after an interruption. Fails if one has failed."""
-    is_json = context.session.format == "json"
-
-    def show(result: Result) -> None:
-        text = f"{result.name}: {result.outcome}"
-        text += "" if result.revision is None else f" at revision {result.revision}, epoch {result.epoch}"
-        text += format_pause(result.pause_s)
-        context.session.write(f"{text}: {result.reason}\n" if result.reason else f"{text}\n")
-        context.session.flush()
-
-    def summarize() -> None:
-        found = results.by_name.values()
-        counts = Counter(result.outcome for result in found)
-        pause_s = max((result.pause_s for result in found if result.pause_s is not None), default=None)
-        text = "Keyspaces: " + ", ".join(f"{count} {outcome}" for outcome, count in sorted(counts.items()))
-        text += "" if pause_s is None else f"; the longest pause was {pause_s:.3f} s"
-        keys = ("name", "result", "revision", "epoch", "pause_seconds", "reason")
-        rows = [dict(zip(keys, result, strict=True)) for result in sorted(found)]
-        context.show(f"{text if counts else nothing}\n", {"keyspaces": rows, "pause_seconds": pause_s, **fields()})
-
-    results = Results(context.host, (lambda _: None) if is_json else show)
-    try:
-        yield results
-    except BaseException:
-        if results.by_name:
-            summarize()
-            log(hint)
-        raise
-    summarize()
-    if results.unfinished:
-        raise CommandFailed(f"unfinished keyspaces: {list_names(results.unfinished)}", hint=hint)
-
-
 async def cutover(context: OperatorContext) -> None:
     source, is_dry_run = _source(context), context.flags["dry-run"]
     abort_command = command_line(context, "replica", "abort", "--all-keyspaces")
     options = CutoverOptions(context.freeze_timeout_s, None, abort_command=abort_command)
-    leftovers = context.leftover_checker(source.connection, consent=context.flags["leave-behind"])
+    leftovers = leftover_checker(context, source.connection, consent=context.flags["leave-behind"])
     hint = "Nothing was changed." if is_dry_run else f"Run the command again, or thaw the source with: {abort_command}"
-    async with _reporting(context, hint, "", lambda: {"left_behind": leftovers.reported}) as results:
+    async with report_results(context, hint, "", lambda: {"left_behind": leftovers.reported}) as results:
         await switch.ClusterCutover(source, context.keyspaces, results, options, leftovers).run(dry_run=is_dry_run)
 
 
 async def abort(context: OperatorContext) -> None:
     source = _source(context)
-    async with _reporting(context, "Run the command again.", "No cutover is in progress") as results:
+    async with report_results(context, "Run the command again.", "No cutover is in progress") as results:
         if not context.flags["force"] or await _is_available(context.keyspaces):
             await switch.abort_all(source, context.keyspaces, results)
             return
@@ -184,7 +125,7 @@ async def promote(context: OperatorContext, bump_revision: int | None) -> None:
     replicas, others = switch.promotable(inventory)
     if replicas:
         await context.confirm(cluster_promotion_warning(replicas, bump_revision))
-    async with _reporting(context, "Run the command again.", "") as results:
+    async with report_results(context, "Run the command again.", "") as results:
         for result in others:
             results.add(result)
         await switch.promote_all(inventory, replicas, bump_revision, results)
@@ -219,29 +160,7 @@ async def promote_restored(context: OperatorContext, bump_revision: int | None, 
         after = await recovery.force_promotion(inventory.open(entry), entry, bump_revision, keep_leases, host)
         return Result.of(after, "promoted")
 
-    async with _reporting(context, "Run the command again.", "No keyspace awaits promotion after a restore") as results:
+    async with report_results(
+        context, "Run the command again.", "No keyspace awaits promotion after a restore"
+    ) as results:
         await results.run({name: partial(step, name) for name in chosen}, switch.CONCURRENCY)
-
-
-async def move(context: OperatorContext) -> None:
-    source, target = context.keyspaces, CatalogClient(context.other_cluster("to", "target"), context.host)
-    importer, timeout_s = _importers(context, target), context.freeze_timeout_s
-    abort_command = command_line(context, "keyspace", "move", "--all", "--abort")
-    check = None if context.flags["ignore-proxies"] else move_check(source.connection, target.connection)
-
-    def mover(name: str, host: Host) -> Move:
-        run = Move(source, importer(name)._replace(host=host), timeout_s, abort_command)
-        run.check_proxies = check
-        return run
-
-    reporting = partial(_reporting, context, f"Run the command again, or undo unfinished moves with: {abort_command}")
-    if context.flags["abort"]:
-        async with reporting("No move is in progress") as results:
-            await switch.abort_moves(source, target, mover, results)
-        return
-    async with reporting("The cluster serves no named keyspace") as results:
-        log(UNLISTED_TARGET)
-        await switch.move_all(source, target, mover, results, keep_source=context.flags["keep-source"])
-    default = await OperatorClient(source.connection).describe()
-    if default.entry.state == CatalogEntry.ACTIVE and default.keys:
-        log(f"The default keyspace stays, with {default.keys} keys. `replica cutover` moves it to a replica")

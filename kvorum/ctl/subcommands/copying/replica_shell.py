@@ -1,4 +1,4 @@
-"""The shell commands of a cutover: the operator's --stop-source, and the abort command that it prints."""
+"""Checks and runs the shell command of a cutover, the operator's --stop-source."""
 
 from __future__ import annotations
 
@@ -13,15 +13,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from kvorum.ctl.settings import env_variable
-from kvorum.ctl.subcommands.copying.operator import OperatorContext, log
+from kvorum.ctl.context import log
 from kvorum.tools.source.interfaces import ReplicationError
 
 _SHELL: Final = "/bin/sh"
 _PLAIN_WORD: Final = re.compile(r"[^$`*?\[(){}<>|&;=]+")
-_CONNECTION_FLAG: Final = re.compile(
-    r"endpoints|source|to|((source|to)-)?(cacert|cert|key|user|keyspace)|insecure-.*|discovery-srv.*"
-)
 
 
 def stop_command_problem(command: str) -> str:
@@ -62,20 +58,3 @@ async def run_stop_command(command: str, endpoints: Sequence[str]) -> None:
         raise
     if code:
         raise ReplicationError(f"the --stop-source command failed with exit status {code}")
-
-
-def command_line(context: OperatorContext, *words: str) -> str:
-    """A kvorumctl command with this run's connection flags. It prompts for the passwords, which are left out."""
-    flags, options = context.flags, []
-    for name, flag in flags.definitions.items():
-        conflicts = os.environ.get(env_variable(flag, "ETCDCTL_"))  # a flag cannot override this variable
-        if name in flags.changed and _CONNECTION_FLAG.fullmatch(name) and not conflicts:
-            value = flags[name]
-            if isinstance(value, bool):
-                value = str(value).lower()
-            elif not isinstance(value, str):
-                value = ",".join(value)
-            elif name.endswith("user"):
-                value = value.partition(":")[0]
-            options.append(f"--{name}={value}")
-    return shlex.join(["kvorumctl", *words, *options])

@@ -19,10 +19,10 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES, folder_of
 from kvorum.client import api
+from kvorum.ctl.admin.as_operator import operator_method
 from kvorum.ctl.long_jobs import OUTAGE_S, USAGE, call, read_range
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
 from kvorum.ctl.subcommands.data.tree import display_name
-from kvorum.ctl.subcommands.tenants.as_operator import operator_method
 from kvorum.errors import USER_EMPTY, Code
 from kvorum.pb.rpc_pb2 import RangeRequest
 from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse

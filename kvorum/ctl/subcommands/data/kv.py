@@ -8,17 +8,9 @@ from typing import Final
 
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, EXIT_BAD_FORMAT, CommandFailed, Invocation
 from kvorum.base.cli.flags import ParsedFlags, parse_int64
-from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.quoting import quoted
-from kvorum.ctl.session import Session, argument_bytes, as_command_errors
-from kvorum.ctl.text.printers import (
-    fields_delete,
-    fields_put,
-    fields_range,
-    simple_delete,
-    simple_put,
-    simple_range,
-)
+from kvorum.ctl.session import Session, argument_bytes, as_command_errors, parse_key_range
+from kvorum.ctl.text.printers import fields_delete, fields_put, fields_range, simple_delete, simple_put, simple_range
 from kvorum.pb.plain import DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, to_protobuf
 
 _ORDERS: Final = {"": RangeRequest.NONE, "ASCEND": RangeRequest.ASCEND, "DESCEND": RangeRequest.DESCEND}
@@ -35,29 +27,6 @@ DELETE_PAUSE_S: Final = 2.0
 """Delay before a range delete that may be unintended."""
 
 ValueReader = Callable[[], bytes]
-
-
-def parse_key_range(flags: ParsedFlags, command: str) -> tuple[bytes, bytes]:
-    arguments = flags.arguments
-    if not arguments:
-        raise CommandFailed(
-            f"{command} command needs one argument as key and an optional argument as range_end", EXIT_BAD_ARGUMENTS
-        )
-    if flags["prefix"] and flags["from-key"]:
-        raise CommandFailed(
-            "`--prefix` and `--from-key` cannot be set at the same time, choose one", EXIT_BAD_ARGUMENTS
-        )
-    key = argument_bytes(arguments[0])
-    if len(arguments) > 1:
-        if flags["prefix"] or flags["from-key"]:
-            raise CommandFailed(
-                "too many arguments, only accept one argument when `--prefix` or `--from-key` is set",
-                EXIT_BAD_ARGUMENTS,
-            )
-        return key, argument_bytes(arguments[1])
-    if flags["from-key"] or (flags["prefix"] and not key):
-        return key or b"\0", FROM_KEY
-    return key, end_of_prefix(key) if flags["prefix"] else b""
 
 
 def range_request(flags: ParsedFlags) -> RangeRequest:

@@ -19,8 +19,10 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.quoting import quoted
 from kvorum.base.runtime.cpus import usable_cpus
 from kvorum.base.runtime.platforms import signals_blocked
+from kvorum.ctl.context import SIGNALS, on_first_signal
+from kvorum.ctl.long_jobs import delete_in_batches
 from kvorum.ctl.session import Session
-from kvorum.ctl.subcommands.load.scratch import SIGNALS, delete_in_batches, on_first_signal, open_client
+from kvorum.ctl.subcommands.load.scratch import open_client
 from kvorum.tools.scrape import http_context, read_metrics, sum_series
 
 EXIT_NOT_EMPTY: Final = 3

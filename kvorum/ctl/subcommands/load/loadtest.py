@@ -14,8 +14,9 @@ from typing import Final
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.help import align_columns, help_page
+from kvorum.base.runtime.durable_files import is_writable
 from kvorum.base.runtime.utf8 import UTF8_MODE
-from kvorum.ctl.commands import GLOBAL_FLAGS
+from kvorum.ctl.flags import GLOBAL_FLAGS
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import PREFIXES, env_variable, format_flag_value
 from kvorum.ctl.subcommands.load.locust_config import configured_options, is_enabled, split_locustfiles
@@ -180,14 +181,6 @@ def _interface_options(flags: ParsedFlags, configured: dict[str, str]) -> list[s
     if has_web:
         return ["--headful"]
     return ["--headless"] if "only-summary" in configured else ["--headless", "--only-summary"]
-
-
-def is_writable(file: str) -> bool:
-    """Whether a result can be saved there. Otherwise a run would fail only at its end."""
-    path = Path(file)
-    if path.exists():
-        return not path.is_dir() and os.access(path, os.W_OK)
-    return path.parent.is_dir() and os.access(path.parent, os.W_OK)
 
 
 def _free_port() -> int:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-import random
 import re
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import contextmanager
@@ -19,30 +17,29 @@ from kvorum.base.durations import format_duration
 from kvorum.base.etcd_files import checksum
 from kvorum.base.protocol.tombstones import bare_tombstone, is_tombstone
 from kvorum.base.quoting import quoted
-from kvorum.ctl.keyspace_commands import REMOVALS, SETTINGS, SORT, TENANT_SETTINGS
-from kvorum.ctl.subcommands.copying import replica_all
-from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command, validate_name
-from kvorum.ctl.subcommands.copying.replica_shell import command_line
+from kvorum.ctl.admin.command_line import command_line
+from kvorum.ctl.admin.imports import new_importer
+from kvorum.ctl.admin.keyspace_settings import edit_settings, require_unfrozen
+from kvorum.ctl.admin.proxies import move_check
+from kvorum.ctl.context import OperatorContext, operator_command, validate_name
+from kvorum.ctl.flags import SETTINGS, TENANT_SETTINGS
+from kvorum.ctl.subcommands.tenants.flags import REMOVALS, SORT
 from kvorum.ctl.subcommands.tenants.load import measure_load
+from kvorum.ctl.subcommands.tenants.move_all import UNLISTED_TARGET, move_all
 from kvorum.ctl.subcommands.tenants.own_status import read_own_status
-from kvorum.ctl.subcommands.tenants.proxies import move_check
 from kvorum.ctl.subcommands.tenants.released import report_released, warn_unless_released
 from kvorum.ctl.subcommands.tenants.tenant_flags import LIMITS, settings_from_flags, tenant_fields
 from kvorum.ctl.text.replica_status import format_status, status_of
-from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
+from kvorum.pb.operator_pb2 import CatalogEntry, Description
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.tools.replication.move import Move
-from kvorum.tools.replication.settings import update_settings
 from kvorum.tools.replication.standby.plan import has_moved_away
 from kvorum.tools.replication.standby.switch import with_shared_progress
 from kvorum.tools.replication.tombstone import leave_tombstone
 from kvorum.tools.source.catalog import SERVING, CatalogClient, NameTaken
-from kvorum.tools.source.interfaces import Fenced, KeyspacesUnsupported, ReplicationError, TransientError
+from kvorum.tools.source.interfaces import KeyspacesUnsupported, ReplicationError, TransientError
 from kvorum.tools.source.operator_client import state_name
 from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
-
-MAX_EDIT_ATTEMPTS: Final = 100
-EDIT_BACKOFF_S: Final = 0.02
 
 _Body = Callable[[OperatorContext], Coroutine[Any, Any, None]]
 
@@ -198,29 +195,6 @@ async def _read_status(context: OperatorContext, name: str) -> dict[str, Any]:
     return _fields(context, *await with_shared_progress(context.keyspaces, [found]))
 
 
-def _require_unfrozen(entry: CatalogEntry) -> None:
-    if entry.state == CatalogEntry.FROZEN:
-        raise CommandFailed("the keyspace is frozen: finish or abort its move first")
-
-
-async def edit_settings(context: OperatorContext, entry: CatalogEntry, edit: Callable[[Settings], None]) -> Settings:
-    """Stores the settings as `edit` changes them. After a concurrent change, it edits the new ones."""
-    keyspace, state = context.keyspaces.open(entry), entry.state
-    for attempt in range(1, MAX_EDIT_ATTEMPTS + 1):
-        _require_unfrozen(entry)
-        if entry.state != state:
-            raise CommandFailed(f"the keyspace has become {state_name(entry)} meanwhile")
-        settings = Settings()
-        settings.CopyFrom(entry.settings)
-        edit(settings)
-        try:
-            return (await update_settings(keyspace, entry, settings)).settings
-        except Fenced:
-            await asyncio.sleep(random.uniform(0, attempt * EDIT_BACKOFF_S))
-            entry = (await keyspace.peek()).entry
-    raise CommandFailed("other commands keep changing the keyspace: try again")
-
-
 @operator_command
 @_explaining_tombstones
 async def update(context: OperatorContext) -> None:
@@ -250,7 +224,7 @@ async def delete(context: OperatorContext) -> None:
     if len(chosen) != 1:
         listed = ", ".join("{id} ({state})".format(**_fields(context, item)) for item in copies)
         raise CommandFailed(f"select one copy of the keyspace with --id: {listed}")
-    _require_unfrozen(chosen[0].entry)
+    require_unfrozen(chosen[0].entry)
     readable = _humanize(_fields(context, chosen[0]))
     await context.confirm(
         "Keyspace {name} ({state}, {keys} keys, {size}) will be deleted with its leases and users.".format(**readable)
@@ -300,7 +274,7 @@ def _open_snapshot(context: OperatorContext) -> Iterator[SnapshotFile]:
 @operator_command
 @_explaining_tombstones
 async def import_(context: OperatorContext) -> None:
-    importer = context.importer(context.keyspaces, _name_argument(context))
+    importer = new_importer(context, context.keyspaces, _name_argument(context))
     settings, bump = settings_from_flags(context), bump_from_flags(context.flags)
     with _open_snapshot(context) as file:
         if file.original is not None:
@@ -320,9 +294,9 @@ async def import_(context: OperatorContext) -> None:
 
 @operator_command
 async def restore(context: OperatorContext) -> None:
-    importer = context.importer(context.keyspaces, _name_argument(context))
+    importer = new_importer(context, context.keyspaces, _name_argument(context))
     old = await context.keyspaces.find(importer.name)
-    _require_unfrozen(old.entry)
+    require_unfrozen(old.entry)
     if old.entry.state != CatalogEntry.ACTIVE:
         raise CommandFailed(f"only an active keyspace can be restored, and this one is {state_name(old.entry)}")
     with _open_snapshot(context) as file:
@@ -359,10 +333,10 @@ async def move(context: OperatorContext) -> None:
     if context.flags["all"] == bool(context.flags.arguments):
         raise CommandFailed("keyspace move takes either NAME or --all", EXIT_BAD_ARGUMENTS)
     if context.flags["all"]:
-        await replica_all.move(context)
+        await move_all(context)
         return
     name = _name_argument(context)
-    importer = context.importer(CatalogClient(context.other_cluster("to", "target"), context.host), name)
+    importer = new_importer(context, CatalogClient(context.other_cluster("to", "target"), context.host), name)
     abort_command = command_line(context, "keyspace", "move", name, "--abort")
     mover = Move(context.keyspaces, importer, context.freeze_timeout_s, abort_command)
     if not context.flags["ignore-proxies"]:
@@ -375,7 +349,7 @@ async def move(context: OperatorContext) -> None:
     if not context.flags["keep-source"]:  # A retired copy still has its names.
         await warn_unless_released(context, moved.entry.settings.common_names)
     if moved.entry.settings.authorities:
-        context.host.log(replica_all.UNLISTED_TARGET)
+        context.host.log(UNLISTED_TARGET)
     pause = "" if mover.pause_s is None else f"; writes paused for {mover.pause_s:.3f} s"
     text = f"Keyspace {name} moved at revision {moved.header.revision}, epoch {moved.entry.epoch}{pause}\n"
     context.show(text, {"name": name, **status_of(moved, context.host.now_ms()), "pause_seconds": mover.pause_s})

@@ -10,9 +10,9 @@ from typing import Final
 from kvorum import AsyncClient, EtcdError
 from kvorum.client.keyspace import LIST
 from kvorum.client.values import Member
+from kvorum.ctl.admin.survey import DEFAULT_TIMEOUT_S, MAX_URLS
+from kvorum.ctl.context import OperatorContext
 from kvorum.ctl.session import create_client
-from kvorum.ctl.subcommands.cluster.survey import DEFAULT_TIMEOUT_S, MAX_URLS
-from kvorum.ctl.subcommands.copying.operator import OperatorContext
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.server.console.keyspace_load import Sample, busy_seconds_between, sample_of
 

@@ -8,8 +8,8 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.protocol.keyspaces import UNSUPPORTED
 from kvorum.ctl import long_jobs
+from kvorum.ctl.context import OperatorContext
 from kvorum.ctl.session import create_client, to_command_error
-from kvorum.ctl.subcommands.copying.operator import OperatorContext
 from kvorum.ctl.subcommands.tenants.tenant_flags import LIMITS
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import AlarmType

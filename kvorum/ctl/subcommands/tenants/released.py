@@ -10,7 +10,7 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol.released_names import FULL_LIST, MAX_RELEASED, ReleasedList
 from kvorum.base.quoting import quoted
 from kvorum.base.tenancy.tenant_settings import common_names_error
-from kvorum.ctl.subcommands.copying.operator import OperatorContext, operator_command
+from kvorum.ctl.context import OperatorContext, operator_command
 from kvorum.pb.operator_pb2 import ReleasedName
 from kvorum.tools.source.operator_client import OperatorClient
 

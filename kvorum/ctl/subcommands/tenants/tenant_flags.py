@@ -8,8 +8,8 @@ from typing import Any, Final
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.net.urls import is_authority
 from kvorum.base.tenancy.tenant_settings import settings_error
-from kvorum.ctl.subcommands.copying.operator import OperatorContext
-from kvorum.ctl.subcommands.tenants.setting_values import NUMBERS
+from kvorum.ctl.context import OperatorContext
+from kvorum.ctl.setting_values import NUMBERS
 from kvorum.pb.operator_pb2 import RevokedCertificate, Settings
 
 LIMITS: Final = ("requests_per_second", "write_bytes_per_second", "read_bytes_per_second", "watches")

@@ -16,7 +16,7 @@ from kvorum.base.runtime import durable_files
 from kvorum.base.runtime.durable_files import durable_file, write_durably
 from kvorum.base.wire.tls.contexts import server_context
 from kvorum.client.calls.snapshot import save
-from kvorum.ctl.subcommands.cluster import secret
+from kvorum.ctl.subcommands.security import secret
 from kvorum.pb.rpc_pb2 import SnapshotResponse
 from ops.certificates import CertificateSpec, Validity, ensure_certificates
 from tests.archives import unpack

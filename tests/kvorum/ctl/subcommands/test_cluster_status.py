@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.ctl.subcommands.cluster.survey import Responses, combine
+from kvorum.ctl.admin.survey import Responses, combine
 from kvorum.errors import MEMBER_WAITING, USER_EMPTY
 from kvorum.pb.rpc_pb2 import Member, ResponseHeader, StatusResponse
 from kvorum.tools.scrape import parse

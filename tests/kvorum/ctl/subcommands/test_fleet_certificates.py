@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 from cryptography import x509
 
-from kvorum.ctl.subcommands.tenants import keyspaces
+from kvorum.ctl.admin import keyspace_settings
 from kvorum.pb.operator_pb2 import Settings
 from tests.commands import kvorumctl_command
 from tests.kvorum.ctl.in_process import ctl
@@ -77,7 +77,7 @@ def test_bad_list_issues_nothing(run):
 @pytest.mark.slow
 @BOTH_LISTS
 def test_expired_certificate_is_kept_and_its_entry_outlasts_the_next_revocation(run, tenant, keyspace):
-    with patch("kvorum.ctl.subcommands.cluster.secret.time") as clock:
+    with patch("kvorum.ctl.subcommands.security.secret.time") as clock:
         clock.time.return_value = time.time() - 400 * DAY_S
         run(f"{ISSUE} a b {tenant}")
     serial = f"{certificate('a').serial_number:X}"
@@ -117,14 +117,14 @@ def test_bad_names_change_nothing(run, keyspace):
 @pytest.mark.parametrize("command", ["certificate revoke", "keyspace update shop --revoke-certificate"])
 def test_revocation_keeps_concurrent_changes(run, monkeypatch, command):
     run(f"{ISSUE} a --tenant=shop")
-    update, rivals = keyspaces.update_settings, ["x", "y"]
+    update, rivals = keyspace_settings.update_settings, ["x", "y"]
 
     async def update_after_a_rival(keyspace, entry, settings):
         if rivals:
             await update(keyspace, entry, Settings(revoked_names=[*entry.settings.revoked_names, rivals.pop()]))
         return await update(keyspace, entry, settings)
 
-    monkeypatch.setattr(keyspaces, "update_settings", update_after_a_rival)
+    monkeypatch.setattr(keyspace_settings, "update_settings", update_after_a_rival)
     run(f"{command} out/a.pem")
     assert listed(run)[1:] == ["y", "x"]
 

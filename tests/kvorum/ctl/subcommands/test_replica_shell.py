@@ -5,9 +5,10 @@ import shlex
 import pytest
 
 from kvorum.base.cli.commands import parse_command_line
+from kvorum.ctl.admin.command_line import command_line
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session
-from kvorum.ctl.subcommands.copying.replica_shell import command_line, stop_command_problem
+from kvorum.ctl.subcommands.copying.replica_shell import stop_command_problem
 
 pytestmark = pytest.mark.live
 

@@ -6,7 +6,7 @@ from typing import ClassVar
 import pytest
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.ctl.subcommands.cluster.top import HEADINGS, MemberSample, _MemberSampler, member_row
+from kvorum.ctl.subcommands.inspect.top import HEADINGS, MemberSample, _MemberSampler, member_row
 from kvorum.errors import NOT_SUPPORTED_FOR_LEARNER
 from kvorum.pb.rpc_pb2 import ResponseHeader, StatusRequest, StatusResponse
 from kvorum.tools.scrape import parse

@@ -8,8 +8,8 @@ import pytest
 from kvorum.base.cli.commands import CommandFailed, parse_command_line
 from kvorum.base.cli.main import run
 from kvorum.ctl.commands import ROOT
-from kvorum.ctl.subcommands.cluster.auth import read_new_password
 from kvorum.ctl.subcommands.data.txn import parse_txn
+from kvorum.ctl.subcommands.security.auth import read_new_password
 from kvorum.ctl.text.stdin import prompt_password, read_line
 
 TXN = b'ver("a") = "1"\n\nput a "2"\n\n\n'

@@ -8,8 +8,8 @@ import random
 import signal
 import sys
 
+from kvorum.ctl.admin import backups
 from kvorum.ctl.command import main
-from kvorum.ctl.subcommands.copying import backup
 from kvorum.tools.backup.interfaces import StoreUnavailable
 
 
@@ -40,6 +40,6 @@ class FaultyStore:
 
 
 if __name__ == "__main__":
-    seed, steps, open_store = int(sys.argv.pop(1)), int(sys.argv.pop(1)), backup.open_store
-    backup.open_store = lambda url, **options: FaultyStore(open_store(url, **options), random.Random(seed), steps)
+    seed, steps, open_store = int(sys.argv.pop(1)), int(sys.argv.pop(1)), backups.open_store
+    backups.open_store = lambda url, **options: FaultyStore(open_store(url, **options), random.Random(seed), steps)
     main()

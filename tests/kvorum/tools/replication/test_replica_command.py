@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum.base.cli.main import run
+from kvorum.ctl import context
 from kvorum.ctl.commands import ROOT
-from kvorum.ctl.subcommands.copying import operator
 from kvorum.pb.operator_pb2 import ChangeRequest, Changes, Progress, ReplicateRequest
 from kvorum.tools.replication import lost_writes, move, seed
 from kvorum.tools.replication.importing import Importer
@@ -56,10 +56,10 @@ class Site:
         self._deliver, self.world.deliver = self.world.deliver, self._record_and_deliver
         process = self.do(lambda: Operator(self.world))
         connections = {"source": process.source.connection, "target": process.target.connection}
-        monkeypatch.setattr(operator.OperatorContext, "_connect", lambda _, role, _settings: connections[role])
-        monkeypatch.setattr(operator, "time", SimpleNamespace(time_ns=lambda: process.host.now_ms() * 10**6))
-        monkeypatch.setattr(operator, "ignore_hangup", lambda: None)
-        monkeypatch.setattr(operator, "on_first_signal", self._signal_later)
+        monkeypatch.setattr(context.OperatorContext, "_connect", lambda _, role, _settings: connections[role])
+        monkeypatch.setattr(context, "time", SimpleNamespace(time_ns=lambda: process.host.now_ms() * 10**6))
+        monkeypatch.setattr(context, "ignore_hangup", lambda: None)
+        monkeypatch.setattr(context, "on_first_signal", self._signal_later)
         monkeypatch.setattr(asyncio, "run", runner.run)
         monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
 

@@ -1,0 +1,1 @@
+"""The subcommands that show a cluster's endpoints, clients, metrics and audit logs."""

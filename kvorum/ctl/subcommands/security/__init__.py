@@ -1,0 +1,1 @@
+"""The subcommands that manage users, roles, certificates and the cluster's secret."""
