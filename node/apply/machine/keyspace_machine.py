@@ -51,6 +51,7 @@ from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
     AuthenticateResponse,
+    AuthRoleDeleteRequest,
     AuthUserChangePasswordRequest,
     AuthUserDeleteRequest,
     LeaseCheckpointRequest,
@@ -133,6 +134,7 @@ class KeyspaceMachine(Account):
             Op.ALARM: self._alarm,
             Op.AUTHENTICATE: self._authenticate,
             **{op: partial(self._change_users, request) for op, request in USER_CHANGES.items()},
+            Op.ROLE_DELETE: self._delete_role,
             Op.CATALOG_CHANGE: partial(self._execute_replication, self.replica.change_entry),
             Op.REPLICATE: partial(self._execute_replication, self.replica.replicate),
         }
@@ -281,7 +283,7 @@ class KeyspaceMachine(Account):
     def _change_users(self, request: type[Message], body: bytes) -> bytes:
         parsed = request.FromString(body)
         self.add_rows(self.users.execute(parsed))
-        self._context.require_format(IDENTITIES_FORMAT if self.users.identities.enabled else USERS_FORMAT)
+        self._require_users_format()
         if request in (EditRevocationsRequest, EnableRevokedNamesRequest):
             self._context.require_format(REVOKED_NAMES_FORMAT)
         if request is AddWithRolesRequest:  # so that an earlier release rejects the store, rather than the log entry
@@ -295,6 +297,15 @@ class KeyspaceMachine(Account):
         if isinstance(parsed, AuthUserChangePasswordRequest) and self.users.is_passwordless(parsed.name):
             return self.store.header() + UserChangePasswordResponse(no_password=True).SerializeToString()
         return self.store.header()
+
+    def _delete_role(self, body: bytes) -> Reply:
+        deletion = self.users.delete_role_in_steps(AuthRoleDeleteRequest.FromString(body), self.add_rows)
+        is_done = next(deletion, True)
+        self._require_users_format()
+        return self.store.header() if is_done else steps.chain(deletion, self.store.header)
+
+    def _require_users_format(self) -> None:
+        self._context.require_format(IDENTITIES_FORMAT if self.users.identities.enabled else USERS_FORMAT)
 
     def retire(self) -> bytes:
         return self._execute_replication(self.replica.retire, b"")

@@ -21,6 +21,7 @@ from kvorum.base.etcd_files.writer import Row, write_database
 from kvorum.node.apply.machine import catalog, origin, released, settings
 from kvorum.node.apply.machine.alarms import TABLE as ALARM_TABLE
 from kvorum.node.apply.machine.auth import rows as auth_rows
+from kvorum.node.apply.machine.auth.users import with_deletion_completed
 from kvorum.node.apply.machine.lessor import CHECKPOINT_TABLE, LEASE_TABLE
 from kvorum.node.apply.machine.named import CREATED, LIVE, keyspace_row, stored_ids
 from kvorum.node.apply.mvcc.compaction import Compaction
@@ -91,7 +92,8 @@ def cluster_buckets(database: Database, term: int = 0) -> Iterator[Bucket]:
 
 
 def _keyspace_rows(database: Database) -> KeyspaceRows:
-    auth, compaction = auth_rows.to_backend(database.scan_table(auth_rows.TABLE)), Compaction(database)
+    auth = auth_rows.to_backend(with_deletion_completed(database.scan_table(auth_rows.TABLE)))
+    compaction = Compaction(database)
     end = history_lower_bound(database.position.revision + 1)  # a parked request may have written part of the next
     return KeyspaceRows(
         history=((row[1:], kv) for row, kv in database.scan_committed(HISTORY, end)),

@@ -14,6 +14,9 @@ USERS: Final = TABLE + b"u"
 ROLES: Final = TABLE + b"r"
 """Rows: STATE -> STATE_ROW; USERS + name -> VALID_SINCE, then the message User; ROLES + name -> the message Role."""
 
+BEING_DELETED: Final = b"\x78\x01"
+"""Precedes the message Role while a parked request revokes the role from its users. It parses as an unknown field."""
+
 IDENTITIES: Final = TABLE + b"x"
 """The row of the message Identities."""
 

@@ -22,7 +22,17 @@ from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.errors import ApiError, Status
 from kvorum.node.apply.machine.auth.permissions import Permissions, PermissionsCache
 from kvorum.node.apply.machine.auth.revocations import with_edits, with_revocations
-from kvorum.node.apply.machine.auth.rows import IDENTITIES, ROLES, STATE, STATE_ROW, USERS, VALID_SINCE
+from kvorum.node.apply.machine.auth.rows import (
+    BEING_DELETED,
+    IDENTITIES,
+    ROLES,
+    STATE,
+    STATE_ROW,
+    USERS,
+    VALID_SINCE,
+    Row,
+)
+from kvorum.node.apply.mvcc.steps import Steps, Work
 from kvorum.node.links.requests import MAX_NAME_BYTES, USER, AuthMethod
 from kvorum.pb.auth_pb2 import Permission, Role, User
 from kvorum.pb.identity_pb2 import (
@@ -68,6 +78,10 @@ NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, p
 _MEMBER_PERMISSIONS: Final = Permissions(True, ())
 
 _BY_CERTIFICATE: Final = (AuthMethod.CERTIFICATE, AuthMethod.FORWARDED)
+
+_ROLES_PER_ROW: Final = 16
+_REVOKE_ROLE_ROWS: Final = 2
+"""The work of deleting a role: searching a user's roles, and rewriting a user that has it."""
 
 Change = tuple[bytes, bytes | None]
 
@@ -117,7 +131,7 @@ class AuthStore:
             elif key == IDENTITIES:
                 self._store_identities(Identities.FromString(value))
             else:
-                role = StoredRole.FromString(value)
+                role = StoredRole.FromString(value.removeprefix(BEING_DELETED))
                 self._roles[role.name.decode()] = role
         self._change_handlers: dict[type[Message], Callable[..., list[Change]]] = {
             AuthEnableRequest: self._enable,
@@ -413,20 +427,44 @@ class AuthStore:
         return self._store_role(StoredRole(name=request.name.encode()))
 
     def _delete_role(self, request: AuthRoleDeleteRequest) -> list[Change]:
-        """Deletes a role, and revokes it from all users (A44)."""
+        rows: dict[bytes, bytes | None] = {}
+        for _ in self.delete_role_in_steps(request, rows.update):
+            pass
+        return list(rows.items())
+
+    def delete_role_in_steps(
+        self, request: AuthRoleDeleteRequest, write: Callable[[list[Change]], None]
+    ) -> Steps[None]:
+        """Deletes a role, and revokes it from all users (A44). `write` gets the rows of each step.
+
+        The first step raises any ApiError. The role and the auth revision change only in the last, so that any release
+        completes an interrupted deletion by executing the request again. Until then the role's row is marked.
+        """
         if self.enabled and request.role == ROOT:
             raise ApiError(errors.INVALID_AUTH_MGMT)
         role = self._require_role(request.role)
+        role_row = ROLES + role.name
+        rows: list[Change] = [(role_row, BEING_DELETED + role.SerializeToString(deterministic=True))]
+        work = Work()
+        for name in list(self._users):
+            roles = self._roles_field(self._users[name])
+            is_step_done = work.spend(1 + len(roles) // _ROLES_PER_ROW)
+            if request.role in roles:
+                rows.append(self._remove_role_of(name, request.role))
+                is_step_done |= work.spend(_REVOKE_ROLE_ROWS, len(rows[-1][1] or b""))
+            if is_step_done:
+                write(self._track_sizes(rows))
+                rows = []
+                yield
         self._record_losses(*map(_loss_of, role.keyPermission), *map(_per_user_loss_of, role.per_user))
         del self._roles[request.role]
-        rows: list[Change] = [(ROLES + request.role.encode(), None)]
-        for name, user in self._users.items():
-            if request.role in self._roles_field(user):
-                updated = StoredUser.FromString(user.SerializeToString())
-                self._roles_field(updated).remove(request.role)
-                self._users[name] = updated
-                rows.append(self._user_row(updated))
-        return self._bump_revision(*rows)
+        self._permissions.invalidate()
+        write(self._track_sizes(self._bump_revision(*rows, (role_row, None))))
+
+    def _remove_role_of(self, name: str, role: str) -> Change:
+        updated = self._users[name] = StoredUser.FromString(self._users[name].SerializeToString())
+        self._roles_field(updated).remove(role)
+        return self._user_row(updated)
 
     def _grant_permission(self, request: AuthRoleGrantPermissionRequest) -> list[Change]:
         if not request.HasField("perm"):
@@ -540,6 +578,18 @@ class AuthStore:
     def _user_row(self, user: StoredUser) -> Change:
         valid_since = VALID_SINCE.pack(self._user_tokens_valid_since[user.name.decode()])
         return USERS + user.name, valid_since + user.SerializeToString(deterministic=True)
+
+
+def with_deletion_completed(stored: Iterable[Row]) -> list[Row]:
+    """The stored rows in order, as they will be after the deletion of a role that is in progress."""
+    rows = list(stored)
+    marked = next((key for key, value in rows if key.startswith(ROLES) and value.startswith(BEING_DELETED)), None)
+    if marked is None:
+        return rows
+    users = AuthStore(rows)
+    changes = users.execute(AuthRoleDeleteRequest(role=marked.removeprefix(ROLES).decode()))
+    users.close()
+    return [(key, value) for key, value in sorted(dict(rows + changes).items()) if value is not None]
 
 
 def _require_valid(error: str | None) -> None:
