@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from functools import partial
+from itertools import chain
 from math import inf
 from typing import ClassVar, Final, Protocol
 
@@ -38,6 +39,9 @@ from kvorum.proxy.settings.dialing import WINDOW_BYTES
 
 STRIP_COPIES: Final = 3
 """Removing a namespace holds a response as received, parsed and serialized."""
+
+MAX_STRIPPED_BYTES: Final = 64 << 10
+"""A transaction's response of this size is stripped at once, in a few milliseconds at most."""
 
 MANY_KEYS: Final = 8
 """A call that returns fewer is sent immediately. The transaction of a lock returns two."""
@@ -260,6 +264,17 @@ class _Txn(BudgetedCall):
 
     path = TXN
 
+    def __call__(self, code: int, text: str, reply: bytes) -> None:
+        """A tenant's response with many keys is stripped in steps. Its slot meanwhile holds back the next."""
+        tenant = self._caller.tenant
+        response_filter = self._response_filter
+        may_be_long = self._has_slot and len(reply) > MAX_STRIPPED_BYTES
+        if may_be_long and tenant is not None and response_filter is not None and response_filter.parses:
+            self._sent = None
+            tenant.walks.run(response_filter.prepare_txn_reply(reply), partial(super().__call__, code, text, reply))
+        else:
+            super().__call__(code, text, reply)
+
     def receive_pieces(self, call: ClientCall, size_bytes: int) -> PieceConsumer | None:
         """A namespace can only be removed from a whole response, because its keys are in nested messages."""
         if self._response_filter is None or not self._response_filter.parses:
@@ -280,7 +295,7 @@ class _Txn(BudgetedCall):
             request = TxnRequest.FromString(self._request)
         except DecodeError:
             return False  # the member rejects it
-        return all(operation.HasField("request_range") for operation in (*request.success, *request.failure))
+        return all(operation.HasField("request_range") for operation in chain(request.success, request.failure))
 
 
 class _DeleteRange(BudgetedCall):

@@ -81,10 +81,12 @@ class Rewrite(NamedTuple):
 
     def apply(self, namespace: Namespace, message: bytes) -> tuple[Any, StripReply | None]:
         """Returns the parsed upstream request and the function that strips its response. Raises ApiError."""
-        request_type, prefix, strip, may_return_keys = self
-        request = parse_request(request_type, message)
-        prefix(namespace, request)
-        return request, strip if strip is not None and may_return_keys(request) else None
+        request = parse_request(self.request_type, message)
+        self.prefix(namespace, request)
+        return request, self.strip_for(request)
+
+    def strip_for(self, request: Any) -> StripReply | None:
+        return self.strip if self.strip is not None and self.may_return_keys(request) else None
 
 
 def _prefix_nothing(_namespace: Namespace, _request: Any) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -13,7 +13,9 @@ from kvorum.base.upstream.replies import unmarshal_error_status
 from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.base.wire.call import ServerCall
 from kvorum.errors import UNDELIVERED, ApiError, Code, Status
+from kvorum.pb.rpc_pb2 import TxnResponse
 from kvorum.proxy.namespaces.calls import REWRITES, StripReply
+from kvorum.proxy.namespaces.kv import strip_txn_in_steps
 from kvorum.proxy.namespaces.namespace import Namespace
 
 COPY_ALL_KEYS: Final = frozenset({methods.SNAPSHOT, methods.MEMBER_ADD, methods.MEMBER_UPDATE})
@@ -36,11 +38,15 @@ class ResponseFilter:
     """The filter for one call's responses. Call `reply` per message, then `end`; `filter_unary` does both for unary
     calls."""
 
-    __slots__ = ("_namespace", "_strip")
+    __slots__ = ("_charge", "_namespace", "_strip")
 
-    def __init__(self, namespace: Namespace, strip: StripReply | None) -> None:
+    def __init__(
+        self, namespace: Namespace, strip: StripReply | None, charge: Callable[[int], None] | None = None
+    ) -> None:
+        """`charge` gets the size of each stripped response."""
         self._namespace = namespace
         self._strip = strip
+        self._charge = charge
 
     @property
     def parses(self) -> bool:
@@ -53,12 +59,26 @@ class ResponseFilter:
         if strip is None:
             return message
         try:
-            return strip(self._namespace, message)
+            stripped = strip(self._namespace, message)
         except DecodeError as error:
             raise ApiError(unmarshal_error_status(error)) from None
         except ForeignKeyError:
             # The text of the exception names a key that the caller must not see.
             raise ApiError(Status(Code.INTERNAL, "the reply holds keys outside of the namespace")) from None
+        if self._charge is not None:
+            self._charge(len(stripped))
+        return stripped
+
+    def prepare_txn_reply(self, message: bytes) -> Iterator[None]:
+        """Strips a TxnResponse in steps, so that `reply` only returns the result, or raises its error."""
+        try:
+            response = TxnResponse.FromString(message)
+            response.DiscardUnknownFields()
+            yield from strip_txn_in_steps(self._namespace, response)
+        except DecodeError, ForeignKeyError:
+            return  # `reply` meets it again
+        stripped = response.SerializeToString()
+        self._strip = lambda _namespace, _message: stripped
 
     def end(self, code: int) -> None:
         """The call finished with this gRPC code; CANCELLED if the client left."""

@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
-from functools import cached_property, partial
 from typing import Any, Final
 
 from kvorum.base.protocol import keyspaces
 from kvorum.base.protocol import methods as paths
-from kvorum.base.tenancy.time_slices import Steps, TimeShare, TimeSlices
-from kvorum.base.wire.admission.rejections import Reason, reject
-from kvorum.base.wire.admission.wait_queue import Resume
-from kvorum.base.wire.call import ServerCall
 from kvorum.errors import ApiError
 from kvorum.pb.rpc_pb2 import SnapshotRequest, TxnRequest
 from kvorum.pb.usage_pb2 import TenantStatus, UsageRequest, UsageResponse
 from kvorum.proxy.namespaces import kv
 from kvorum.proxy.namespaces.calls import REWRITES, parse_request
-from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
+from kvorum.proxy.namespaces.response_filter import ResponseFilter
 from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.rate import Rate
 from kvorum.proxy.tenants.shares import SharedRate
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, READS, UNKNOWN_VALUE_BYTES, WRITES, Tenant, written_bytes
 from kvorum.proxy.tenants.txn_cost import Cost, measure_txn
+from kvorum.proxy.tenants.walks import Walk, Walks
 
 _LOCKING: Final = WRITES - {paths.PUT, paths.TXN}
 _MAY_RETURN_KEYS: Final = (READS & REWRITES.keys()) | {paths.TIME_TO_LIVE, paths.PUT, paths.DELETE_RANGE}
@@ -34,11 +29,6 @@ _METERED: Final[dict[str, tuple[Any, Callable[[Any], bool]]]] = {
     paths.SNAPSHOT: (SnapshotRequest, lambda _request: True),
 }
 """The calls that count toward a keyspace's byte rates: the request type, and whether the response may contain keys."""
-
-OPERATIONS_PER_STEP: Final = 256
-
-MAX_UNMEASURED_BYTES: Final = 32 << 20
-"""A tenant's large transactions that may wait to be measured. They stay in memory even if their clients have left."""
 
 _STATUS_REQUEST: Final = UsageRequest(key=b"\0", status=True)
 
@@ -53,9 +43,7 @@ class KeyspaceTenant(Tenant):
 
     allowed_methods = keyspaces.METHODS | PUBLIC_METHODS
 
-    _measured: Cost | None = None
-    """The cost of the large transaction whose admission is being repeated."""
-    _unmeasured_bytes = 0
+    walks: Walks[Cost]
 
     @property
     def shared_rates(self) -> list[SharedRate]:
@@ -67,8 +55,7 @@ class KeyspaceTenant(Tenant):
         self.keyspace = entry.keyspace
 
     def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
-        if self._measured is not None:  # The call was counted before it was measured.
-            cost, self._measured = self._measured, None
+        if (cost := self.walks.take_result()) is not None:  # The call was counted before it was measured.
             return message, self._charge(path, message, cost)
         self.count_request(path, message)
         metering = _METERED.get(path)
@@ -80,9 +67,13 @@ class KeyspaceTenant(Tenant):
         if path == paths.TXN and kv.is_deeply_nested(request, len(message)):
             if self.read_rate.limit is None and self.write_rate.limit is None:  # an estimate will do
                 return message, self._charge(path, message, Cost(len(message), may_return_keys=True))
-            raise AdmissionPending(partial(self._measure_later, message))
+            raise self.walks.before_admission(message, self._measure(message))
         size_bytes = written_bytes(request, self._stored_bytes) if path in WRITES else 0
         return message, self._charge(path, message, Cost(size_bytes, metering[1](request)))
+
+    def _measure(self, message: bytes) -> Walk[Cost]:
+        """It parses the request again, so that only its bytes wait."""
+        return (yield from measure_txn(TxnRequest.FromString(message), self._stored_bytes))
 
     @property
     def _stored_bytes(self) -> Callable[[bytes], int] | None:
@@ -97,33 +88,6 @@ class KeyspaceTenant(Tenant):
                 raise self._limit_error("write_bytes_per_second", self.write_rate.limit)
             self.write_rate.charge(cost.written_bytes)
         return ReadMeter(self.read_rate) if cost.may_return_keys else None
-
-    @cached_property
-    def _time(self) -> TimeShare:
-        return TimeShare(TimeSlices(asyncio.get_running_loop().call_soon, self._now))
-
-    def _measure_later(self, message: bytes, resume: Resume, _release: ServerCall | None) -> None:
-        if self._unmeasured_bytes >= MAX_UNMEASURED_BYTES:
-            resume(reject(Reason.CALL_LIMIT))
-            return
-        self._unmeasured_bytes += len(message)
-        self._time.run(self._measure(message, resume))
-
-    def _measure(self, message: bytes, resume: Resume) -> Steps:
-        """Measures a large transaction between other tenants' calls, and then repeats its admission."""
-        operations = measure_txn(TxnRequest.FromString(message), self._stored_bytes)
-        try:
-            while True:
-                yield
-                for _ in range(OPERATIONS_PER_STEP):
-                    next(operations)
-        except StopIteration as finished:
-            self._measured = finished.value
-        self._unmeasured_bytes -= len(message)
-        try:
-            resume(None)
-        finally:
-            self._measured = None  # The client may have left, or belong to another tenant now.
 
 
 class ReadMeter(ResponseFilter):

@@ -27,6 +27,7 @@ from kvorum.proxy.settings.namespaces_file import LIMIT_NAMES, TenantEntry
 from kvorum.proxy.tenants.rate import Pacer, PerProxyRate, Rate
 from kvorum.proxy.tenants.shared_usage import Field, UsageRow
 from kvorum.proxy.tenants.shares import SharedRate
+from kvorum.proxy.tenants.walks import Walks
 
 PUBLIC_METHODS: Final = frozenset({paths.HEALTH_CHECK, paths.HEALTH_WATCH, paths.AUTHENTICATE})
 """Methods open to all clients, including those without a tenant."""
@@ -84,6 +85,7 @@ class Tenant(ABC):
     namespace: Namespace | None = None
     keyspace = ""
     """A tenant has either a namespace or a keyspace."""
+    walks: Walks[Any]
 
     def __init__(
         self,
@@ -93,6 +95,7 @@ class Tenant(ABC):
         rates: Mapping[int, Rate] | None = None,
     ) -> None:
         self._now = now
+        self.walks = Walks(now)
         self.usage_row: Final = usage_row or UsageRow()
         self.name: Final = entry.name
         self.rates: Final[Mapping[int, Rate]] = rates or {

@@ -1,11 +1,12 @@
 """Measures a transaction for a tenant's byte rates in steps, because a nested one may have a million operations."""
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import NamedTuple
 
 from kvorum.pb.rpc_pb2 import TxnRequest
 from kvorum.proxy.namespaces import kv
 from kvorum.proxy.tenants.tenant import written_bytes
+from kvorum.proxy.tenants.walks import Walk
 
 
 class Cost(NamedTuple):
@@ -15,7 +16,7 @@ class Cost(NamedTuple):
     may_return_keys: bool
 
 
-def measure_txn(request: TxnRequest, stored_bytes: Callable[[bytes], int] | None) -> Generator[None, None, Cost]:
+def measure_txn(request: TxnRequest, stored_bytes: Callable[[bytes], int] | None) -> Walk[Cost]:
     """Returns the results of `written_bytes` and `kv.may_return_keys`. It yields after each operation."""
     larger_branch_bytes = 0
     may_return_keys = False

@@ -49,22 +49,22 @@ def prefix_key(namespace: KeyPrefix, request: Any) -> None:
 def prefix_txn(namespace: KeyPrefix, request: TxnRequest) -> None:
     for compare in request.compare:
         compare.key, compare.range_end = namespace.interval(compare.key, compare.range_end)
-    _prefix_branch(namespace, request.success)
-    _prefix_branch(namespace, request.failure)
+    for branch in (request.success, request.failure):
+        for operation in branch:
+            prefix_operation(namespace, operation)
 
 
-def _prefix_branch(namespace: KeyPrefix, branch: Iterable[RequestOp]) -> None:
-    for operation in branch:
-        match operation.WhichOneof("request"):
-            case "request_put":
-                put = operation.request_put
-                put.key = namespace.key(put.key)
-            case "request_range":
-                prefix_range(namespace, operation.request_range)
-            case "request_delete_range":
-                prefix_range(namespace, operation.request_delete_range)
-            case "request_txn":
-                prefix_txn(namespace, operation.request_txn)
+def prefix_operation(namespace: KeyPrefix, operation: RequestOp) -> None:
+    match operation.WhichOneof("request"):
+        case "request_put":
+            put = operation.request_put
+            put.key = namespace.key(put.key)
+        case "request_range":
+            prefix_range(namespace, operation.request_range)
+        case "request_delete_range":
+            prefix_range(namespace, operation.request_delete_range)
+        case "request_txn":
+            prefix_txn(namespace, operation.request_txn)
 
 
 def strip_kvs(namespace: KeyPrefix, kvs: Iterable[KeyValue]) -> None:

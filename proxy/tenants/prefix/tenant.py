@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvorum.base.protocol import methods as paths
 from kvorum.base.upstream.replies import header_revision
@@ -17,7 +17,8 @@ from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb.election_pb2 import CampaignResponse
 from kvorum.pb.lock_pb2 import LockResponse
-from kvorum.pb.rpc_pb2 import AlarmRequest, LeaseGrantRequest, LeaseRevokeRequest
+from kvorum.pb.rpc_pb2 import AlarmRequest, LeaseGrantRequest, LeaseRevokeRequest, TxnRequest
+from kvorum.proxy.namespaces import kv
 from kvorum.proxy.namespaces.calls import REWRITES, StripReply, parse_request
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
@@ -27,6 +28,8 @@ from kvorum.proxy.tenants.prefix.usage import NOT_APPLIED_CODES, Growth, Usage
 from kvorum.proxy.tenants.rate import Rate
 from kvorum.proxy.tenants.shared_usage import UsageRow
 from kvorum.proxy.tenants.tenant import PUBLIC_METHODS, UNKNOWN_VALUE_BYTES, WRITES, Tenant, written_bytes
+from kvorum.proxy.tenants.txn_cost import Cost, measure_txn
+from kvorum.proxy.tenants.walks import Walk, Walks
 
 ALLOWED: Final = frozenset(
     {
@@ -62,12 +65,6 @@ def _growth_of(usage: Usage, path: str, request: Any) -> Growth:
     return usage.growth_of_key(key, 0 if path == paths.LOCK else len(request.value))
 
 
-def _strip_and_charge(rate: Rate, strip: StripReply, namespace: Namespace, reply: bytes) -> bytes:
-    reply = strip(namespace, reply)
-    rate.charge(len(reply))
-    return reply
-
-
 def _strip_and_report_lease(
     path: str, report: Callable[[int], None], strip: StripReply, namespace: Namespace, reply: bytes
 ) -> bytes:
@@ -75,8 +72,18 @@ def _strip_and_report_lease(
     return strip(namespace, reply)
 
 
+class _WalkedTxn(NamedTuple):
+    upstream_request: bytes
+    cost: Cost
+    growth: Growth | None
+    refreshed: bool | None
+    """The result of the refresh for which it has waited, if any."""
+    basis: tuple[object, ...]
+
+
 class PrefixTenant(Tenant):
     namespace: Namespace
+    walks: Walks[_WalkedTxn]
     allowed_methods = ALLOWED
 
     def __init__(
@@ -109,6 +116,8 @@ class PrefixTenant(Tenant):
             self.usage = Usage(len(entry.namespace))
 
     def admit(self, path: str, message: bytes) -> tuple[bytes, ResponseFilter | None]:
+        if (walked := self.walks.take_result()) is not None:
+            return self._admit_walked(message, walked)
         if self._refreshed is None:  # otherwise the call was counted before it waited
             self.count_request(path, message)
         namespace = self.namespace
@@ -117,36 +126,72 @@ class PrefixTenant(Tenant):
         rewrite = REWRITES.get(path)
         if rewrite is None:
             return self._admit_keyless(namespace, path, message)
-        request, strip = rewrite.apply(namespace, message)
-        upstream_request = request.SerializeToString()
-        if strip is not None:
-            if error := self.read_rate_error(path, message):
-                raise ApiError(error)
-            strip = partial(_strip_and_charge, self.read_rate, strip)
+        request = parse_request(rewrite.request_type, message)
+        if path == paths.TXN and kv.is_deeply_nested(request, len(message)):
+            raise self.walks.before_admission(message, self._walk_txn(message, self._refreshed))
+        rewrite.prefix(namespace, request)
+        strip = rewrite.strip_for(request)
+        if strip is not None and (error := self.read_rate_error(path, message)):
+            raise ApiError(error)
         lease_limit = self.limits.leases if path in _LEASE_OF_REPLY and not request.lease else None
         if lease_limit is not None and not self.leases.admits(lease_limit):
             raise self._limit_error("leases", lease_limit)
-        growth = self._admit_write(path, request) if path in WRITES else None
+        growth = None
+        if path in WRITES:
+            charged_bytes = written_bytes(request, None if self.usage is None else self._stored_bytes)
+            if (usage := self._usage_limiting(charged_bytes)) is not None:
+                growth = _growth_of(usage, path, request)
+            self._admit_write(charged_bytes, growth, self._refreshed)
         if lease_limit is not None:
             assert strip is not None
             strip = partial(_strip_and_report_lease, path, self.leases.grant_implicit(), strip)
+        return request.SerializeToString(), self._filter_for(strip, growth)
+
+    def _walk_txn(self, message: bytes, refreshed: bool | None) -> Walk[_WalkedTxn]:
+        """The work of `admit` for each operation. It parses the request again, so that only its bytes wait."""
+        basis = self._basis
+        request = parse_request(TxnRequest, message)
+        yield from kv.prefix_txn_in_steps(self.namespace, request)
+        cost = yield from measure_txn(request, None if self.usage is None else self._stored_bytes)
+        growth = None
+        if (usage := self._usage_limiting(cost.written_bytes)) is not None:
+            growth = Growth()
+            yield from usage.add_txn(growth, request)
+        return _WalkedTxn(request.SerializeToString(), cost, growth, refreshed, basis)
+
+    @property
+    def _basis(self) -> tuple[object, ...]:
+        """The state on which a walk's result depends, apart from the sizes of keys."""
+        return self.namespace, self.usage, self._limits_storage, self.usage and self.usage.revision is None
+
+    def _admit_walked(self, message: bytes, walked: _WalkedTxn) -> tuple[bytes, ResponseFilter | None]:
+        if walked.basis != self._basis:
+            raise self.walks.before_admission(message, self._walk_txn(message, walked.refreshed))
+        strip = REWRITES[paths.TXN].strip if walked.cost.may_return_keys else None
+        if strip is not None and (error := self.read_rate_error(paths.TXN, message)):
+            raise ApiError(error)
+        self._admit_write(walked.cost.written_bytes, walked.growth, walked.refreshed)
+        return walked.upstream_request, self._filter_for(strip, walked.growth)
+
+    def _filter_for(self, strip: StripReply | None, growth: Growth | None) -> ResponseFilter | None:
         if growth is not None:
             assert self.usage is not None
-            return upstream_request, UsageFilter(namespace, strip, self.usage, growth, self._now)
-        return upstream_request, None if strip is None else ResponseFilter(namespace, strip)
+            return UsageFilter(self.namespace, strip, self.read_rate.charge, self.usage, growth, self._now)
+        return None if strip is None else ResponseFilter(self.namespace, strip, self.read_rate.charge)
 
-    def _admit_write(self, path: str, request: Any) -> Growth | None:
-        """Charges a write to the limits, or raises as `admit`. Returns its growth where storage is limited."""
-        usage, growth = self.usage, None
-        charged_bytes = written_bytes(request, None if usage is None else self._stored_bytes)
+    def _usage_limiting(self, charged_bytes: int) -> Usage | None:
+        """The usage, if it limits such a write. A release must not wait for it."""
+        return self.usage if self._limits_storage and charged_bytes else None
+
+    def _admit_write(self, charged_bytes: int, growth: Growth | None, refreshed: bool | None) -> None:
+        """Charges a write to the limits, or raises as `admit`. It has a growth where storage is limited."""
         if charged_bytes and self.write_rate.is_exceeded:
             raise self._limit_error("write_bytes_per_second", self.write_rate.limit)
-        if usage is not None and self._limits_storage and charged_bytes:  # a release must not wait for the usage
-            growth = _growth_of(usage, path, request)
-            self._check_growth(usage, growth)
-            usage.reserve(growth)
+        if growth is not None:
+            assert self.usage is not None
+            self._check_growth(self.usage, growth, refreshed)
+            self.usage.reserve(growth)
         self.write_rate.charge(charged_bytes)
-        return growth
 
     def _stored_bytes(self, key: bytes) -> int:
         usage = self.usage
@@ -167,9 +212,9 @@ class PrefixTenant(Tenant):
 
     # Keys and bytes.
 
-    def _check_growth(self, usage: Usage, growth: Growth) -> None:
-        is_final = self._refreshed is not None
-        if usage.revision is None or not (usage.is_watched or self._refreshed):
+    def _check_growth(self, usage: Usage, growth: Growth, refreshed: bool | None) -> None:
+        is_final = refreshed is not None
+        if usage.revision is None or not (usage.is_watched or refreshed):
             if is_final:
                 text = f'the storage usage of tenant "{self.name}" is temporarily unknown'
                 raise ApiError(Status(Code.UNAVAILABLE, text))
@@ -222,9 +267,15 @@ class UsageFilter(ResponseFilter):
     __slots__ = ("_growth", "_now", "_revision", "_usage")
 
     def __init__(
-        self, namespace: Namespace, strip: StripReply | None, usage: Usage, growth: Growth, now: Callable[[], float]
+        self,
+        namespace: Namespace,
+        strip: StripReply | None,
+        charge: Callable[[int], None],
+        usage: Usage,
+        growth: Growth,
+        now: Callable[[], float],
     ) -> None:
-        super().__init__(namespace, strip)
+        super().__init__(namespace, strip, charge)
         self._usage = usage
         self._growth = growth
         self._now = now

@@ -9,12 +9,12 @@ in flight.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
-from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
+from kvorum.pb.rpc_pb2 import PutRequest, TxnRequest
 
 NOT_APPLIED_CODES: Final = frozenset(Code) - {
     *(Code.OK, Code.CANCELLED, Code.UNKNOWN, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE)
@@ -23,6 +23,10 @@ NOT_APPLIED_CODES: Final = frozenset(Code) - {
 
 UNKNOWN_OUTCOME_S: Final = 15.0
 """A write without a response is applied or lost within this time: members time out after 7 s (P12)."""
+
+MAX_RESERVED_KEYS: Final = 2048
+"""A write with more keys reserves only its totals, because reserving or releasing each key would be a long step. It
+counts twice between its events and its response."""
 
 
 class Growth:
@@ -37,6 +41,10 @@ class Growth:
         """The estimated number of new keys; for a transaction, in the branch that adds more."""
         self.bytes = 0
 
+    @property
+    def is_reserved_by_key(self) -> bool:
+        return len(self.sizes) <= MAX_RESERVED_KEYS
+
 
 class Usage:
     """The storage usage of one namespace: full keys, with sizes that exclude the prefix.
@@ -49,6 +57,7 @@ class Usage:
         self._sizes: dict[bytes, int] = {}
         self._listing: dict[bytes, int] | None = None
         self._reserved: dict[bytes, list[int]] = {}  # [largest pending size, writes in flight]
+        self._reserved_totals: set[Growth] = set()  # the writes that are not reserved by key
         self._acknowledged: list[tuple[int, int, Growth]] = []
         self._unknown: list[tuple[float, int, Growth]] = []
         self._sequence = 0
@@ -89,6 +98,8 @@ class Usage:
         self.reserved_bytes = sum(
             max(0, reservation[0] - self._sizes.get(key, 0)) for key, reservation in self._reserved.items()
         )
+        for growth in self._reserved_totals:
+            self._count_totals(growth, 1)
         self.revision = revision
         self._release_through(revision)
 
@@ -151,26 +162,28 @@ class Usage:
     def growth_of_txn(self, request: TxnRequest) -> Growth:
         """The growth of a transaction: the larger of each pair of branches, ignoring deletes."""
         growth = Growth()
-        self._add_txn(growth, request)
+        for _ in self.add_txn(growth, request):
+            pass
         return growth
 
-    def _add_txn(self, growth: Growth, request: TxnRequest) -> None:
-        success, failure = Growth(), Growth()
-        self._add_branch(success, request.success)
-        self._add_branch(failure, request.failure)
+    def add_txn(self, growth: Growth, request: TxnRequest) -> Iterator[None]:
+        """Adds `growth_of_txn` to `growth`. It yields after each operation, and after each key that it merges."""
+        success = Growth()
+        failure = Growth()
+        for added, branch in ((success, request.success), (failure, request.failure)):
+            for operation in branch:
+                kind = operation.WhichOneof("request")
+                if kind == "request_put":
+                    self._add_put(added, operation.request_put)
+                elif kind == "request_txn":
+                    yield from self.add_txn(added, operation.request_txn)
+                yield
         growth.keys += max(success.keys, failure.keys)
         growth.bytes += max(success.bytes, failure.bytes)
-        for branch in (success, failure):
-            for key, size in branch.sizes.items():
+        for added in (success, failure):
+            for key, size in added.sizes.items():
                 growth.sizes[key] = max(size, growth.sizes.get(key, 0))
-
-    def _add_branch(self, growth: Growth, branch: Iterable[RequestOp]) -> None:
-        for operation in branch:
-            kind = operation.WhichOneof("request")
-            if kind == "request_put":
-                self._add_put(growth, operation.request_put)
-            elif kind == "request_txn":
-                self._add_txn(growth, operation.request_txn)
+                yield
 
     def _add_put(self, growth: Growth, request: PutRequest) -> None:
         if not request.ignore_value:  # ignore_value keeps an existing value
@@ -196,6 +209,10 @@ class Usage:
         return None
 
     def reserve(self, growth: Growth) -> None:
+        if not growth.is_reserved_by_key:
+            self._reserved_totals.add(growth)
+            self._count_totals(growth, 1)
+            return
         for key, size in growth.sizes.items():
             known_size = self._sizes.get(key, 0)
             reservation = self._reserved.get(key)
@@ -211,12 +228,20 @@ class Usage:
 
     def release(self, growth: Growth) -> None:
         """Releases the reservation of a write that was rejected or is now counted."""
+        if not growth.is_reserved_by_key:
+            self._reserved_totals.remove(growth)
+            self._count_totals(growth, -1)
+            return
         for key in growth.sizes:
             reservation = self._reserved[key]
             reservation[1] -= 1
             if not reservation[1]:
                 self._recount(reservation[0], self._sizes.get(key, 0), -1)
                 del self._reserved[key]
+
+    def _count_totals(self, growth: Growth, sign: int) -> None:
+        self.reserved_keys += sign * growth.keys
+        self.reserved_bytes += sign * growth.bytes
 
     def _recount(self, reservation: int, known_size: int, sign: int) -> None:
         """Adds or subtracts a key's reservation beyond its stored size."""

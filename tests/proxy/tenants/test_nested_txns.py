@@ -12,7 +12,7 @@ from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, Requ
 from kvorum.proxy.namespaces import kv
 from kvorum.proxy.namespaces.response_filter import AdmissionPending
 from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
-from kvorum.proxy.tenants import keyspace_tenant
+from kvorum.proxy.tenants import keyspace_tenant, walks
 from kvorum.proxy.tenants.tenant import UNKNOWN_VALUE_BYTES, written_bytes
 from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start_in_process_proxy
@@ -63,7 +63,7 @@ def test_nested_transaction_is_measured_in_steps_and_charged_exactly(operation, 
 
 def test_waiting_transactions_are_limited_and_an_abandoned_one_leaves_no_cost(monkeypatch):
     message, tenant, results = nested(PUT, PUT).SerializeToString(), tenant_with_limits(), []
-    monkeypatch.setattr(keyspace_tenant, "MAX_UNMEASURED_BYTES", 2 * len(message))
+    monkeypatch.setattr(walks, "MAX_WAITING_BYTES", 2 * len(message))
 
     async def run():
         for _ in range(3):

@@ -61,10 +61,11 @@ def test_step_rewrites_few_users(member, is_named, monkeypatch):
     monkeypatch.setattr(steps, "STEP_ROWS", 12)
     remaining = [holders(member, address)]
 
-    for _ in keyspace_at(member, address).execute(INTERNAL_USER, Op.ROLE_DELETE, DELETE.SerializeToString()):
-        remaining.append(holders(member, address))
-    assert remaining[0] - remaining[1] <= 8 and remaining[-1] == 0
-    assert all(before - after <= 4 for before, after in pairwise(remaining[1:]))
+    deletion = keyspace_at(member, address).execute(INTERNAL_USER, Op.ROLE_DELETE, DELETE.SerializeToString())
+    remaining.append(holders(member, address))
+    remaining += [holders(member, address) for _ in deletion]
+    remaining.append(holders(member, address))
+    assert remaining[-1] == 0 and all(before - after <= 4 for before, after in pairwise(remaining))
 
 
 @KEYSPACES
