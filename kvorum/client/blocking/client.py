@@ -108,7 +108,7 @@ class Client(BlockingCalls):
         from kvorum.client.aio import client_from_core
         from kvorum.client.factory import create_core
 
-        return client_from_core(create_core(self._settings))
+        return self._keep_first("_inner", client_from_core(create_core(self._settings)))
 
     @cached_property
     def _calls(self) -> FastPathCalls | AsyncClient:
@@ -338,6 +338,15 @@ class Client(BlockingCalls):
 
     # Internals.
 
+    def _keep_first[T](self, name: str, unconnected: T) -> T:
+        """Caches the value of a property unless another thread has, and returns the cached one.
+
+        `cached_property` lets each thread use a value of its own, but `close` reaches only one. A lock would block a
+        signal handler or a forked child.
+        """
+        first: T = vars(self).setdefault(name, unconnected)
+        return first
+
     @cached_property
     def _watch_connections(self) -> WatchConnections | None:
         """Dedicated connections for watches; None with a layer or auto-sync, which need the event loop."""
@@ -346,7 +355,7 @@ class Client(BlockingCalls):
         core = self._core
         if not isinstance(core, FastPathCore) or self._settings.auto_sync_s is not None:
             return None
-        watch_connections = WatchConnections(self._settings, core, self._run)
+        watch_connections = self._keep_first("_watch_connections", WatchConnections(self._settings, core, self._run))
         core.pool.on_unresponsive = watch_connections.fail_over_from
         return watch_connections
 

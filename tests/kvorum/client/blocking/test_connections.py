@@ -1,6 +1,7 @@
 """A blocking client keeps one connection, and has dedicated ones only while a caller is busy."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ from kvorum.client import values
 from kvorum.client.blocking import activity, connection
 from kvorum.client.blocking.activity import BUSY_USES, IDLE_S, Activity
 from kvorum.client.blocking.fast_path import MAX_SHARED_REQUEST_BYTES
-from kvorum.client.blocking.watch_connection import BlockingStreams
+from kvorum.client.blocking.watch_connection import BlockingStreams, WatchConnections
 from kvorum.client.core import Core
 from kvorum.client.exceptions import PermissionDenied
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
@@ -147,3 +148,18 @@ def test_list_on_the_shared_connection_is_converted_in_the_callers_thread(agent,
     with agent.lease(60):
         agent.range(prefix="")
     assert threads == [threading.get_ident()]
+
+
+@pytest.mark.parametrize(("name", "owner"), [("_inner", Core), ("_watch_connections", WatchConnections)])
+def test_threads_that_first_use_a_client_together_share_its_connections(name, owner, monkeypatch):
+    both_creating = threading.Barrier(2, timeout=DEADLINE_S)
+    create = owner.__init__
+
+    def create_together(self, *args):
+        both_creating.wait()
+        create(self, *args)
+
+    with Client("127.0.0.1:1") as client, ThreadPoolExecutor(2) as pool:
+        monkeypatch.setattr(owner, "__init__", create_together)
+        first, second = pool.map(getattr, [client, client], [name, name])
+        assert first is second is getattr(client, name)
