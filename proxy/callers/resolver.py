@@ -406,7 +406,7 @@ class Callers:
     @property
     def _serves_unknown_clients(self) -> bool:
         """They get the whole default keyspace, which holds the keys of all prefix tenants."""
-        return not self._has_tenants or (self._has_credentials and not self._tenants.has_had_prefix_tenants)
+        return not self._has_tenants or (self._has_credentials and not self._tenants.released.has_had_prefix_tenants)
 
     def _find(self, peer: Peer, head: Head) -> Caller:
         fields, token, hasleader = self._forwarded(head.metadata)

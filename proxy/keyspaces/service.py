@@ -165,8 +165,7 @@ class KeyspaceService:
             self._callers.invalidate()
         if self._is_first_worker and all(cluster.has_been_read or cluster.has_no_catalog for cluster in clusters):
             if names := sorted(released.removed - self._logged_removed):
-                text = "denying removed names until the proxy restarts"
-                self._logger.warn(text, count=len(names), names=names[:LOGGED_NAMES])
+                self._logger.info("denying removed names", count=len(names), names=names[:LOGGED_NAMES])
             self._logged_removed = released.removed
 
     def _on_revoked(self) -> None:

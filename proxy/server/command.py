@@ -107,7 +107,11 @@ FLAGS: Final = (
     ),
     text("resolver-prefix", "Key prefix under which the proxies of a cluster register."),
     number("resolver-ttl", "Lease TTL of the proxy's registration, in seconds."),
-    text("data-dir", "Directory for the self-signed certificate of --auto-tls.", "default.proxy"),
+    text(
+        "data-dir",
+        "Directory for the record of former tenants, and the self-signed certificate of --auto-tls.",
+        "default.proxy",
+    ),
     text("cert", "TLS client certificate (PEM) for connections to members."),
     text("key", "TLS private key for --cert."),
     text("cacert", "CA bundle (PEM) for verifying member certificates."),

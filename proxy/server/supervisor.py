@@ -40,6 +40,7 @@ from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_fi
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.proxy.settings.tls import listen_context, upstream_context, warn_of_certificates
+from kvorum.proxy.tenants.tenant_record import read_record, record_path
 
 READY: Final = "started gRPC proxy"
 HEARTBEAT_INTERVAL_S: Final = 1.0
@@ -97,11 +98,13 @@ def _serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logge
 
 
 def check_files(config: ProxyConfig) -> NamespacesFile | None:
-    """Reads the TLS files and the namespaces file, and returns the latter. Raises StartFailed."""
+    """Reads the TLS files, the record of tenants and the namespaces file, which it returns. Raises StartFailed."""
     try:
         if config.upstream_tls.is_enabled:
             upstream_context(config.upstream_tls)
         namespaces = load_namespaces_file(config)
+        if config.namespaces_file:
+            read_record(record_path(config.data_dir, config.namespaces_file))
         if config.listen_tls is not None and not config.auto_tls:
             listen_context(config.listen_tls)
     except OSError as error:
@@ -139,7 +142,7 @@ def _provide_certificate(config: ProxyConfig, logger: Logger) -> None:
 
 
 def _make_run_dir(config: ProxyConfig) -> SocketDir:
-    """The directory that workers share. The proxy is stateless, so its data directory is the last choice."""
+    """The directory that workers share. Most proxies need no data directory, so that is the last choice."""
     try:
         return make_socket_dir([*safe_temp_dirs(os.environ), Path(config.data_dir)])
     except OSError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from kvorum import errors
@@ -30,6 +31,7 @@ from kvorum.proxy.operator.usage_tracking import UsageTracker
 from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.proxy.tenants.prefix.leases import check_leases_forever
+from kvorum.proxy.tenants.tenant_record import TenantRecord, read_record, record_path, write_record
 from kvorum.proxy.tenants.tenants import Tenants
 from kvorum.proxy.tenants.tokens import Tokens
 
@@ -56,6 +58,8 @@ class TenantService:
             check_leases_forever(lambda: (item.leases for item in tenants.with_prefix), tracker.reader, self._logger)
         )
         self.reload_error = ""
+        if self._config.namespaces_file:
+            self._resume_record(record_path(self._config.data_dir, self._config.namespaces_file))
         self._apply(worker.namespaces)
 
     def reload(self) -> None:
@@ -145,6 +149,23 @@ class TenantService:
             self._tokens.remember(reply.token, user)
             self._keyspaces.routes.on_auth_required()
         call.respond(code, text, reply.SerializeToString())
+
+    def _resume_record(self, path: Path) -> None:
+        """Takes over the former tenants of earlier processes. Only the first worker records them, since all agree."""
+        released = self._tenants.released
+        released.resume(read_record(path))
+        if self._is_first_worker:
+            released.on_change = partial(self._save_record, path)
+
+    def _save_record(self, path: Path, record: TenantRecord) -> None:
+        try:
+            write_record(path, record)
+        except OSError as error:
+            self._logger.warn(
+                "cannot record the tenants, so a removed one is denied only until the proxy restarts",
+                error=str(error),
+                remedy="set --data-dir to a directory that the proxy can write",
+            )
 
     def _apply(self, file: NamespacesFile) -> None:
         self._tokens.evict_unlisted()

@@ -71,20 +71,16 @@ class Tenants:
         self._unlisted: dict[str, KeyspaceTenant] = {}  # the same, for marks whose keyspace no catalog has
         self._checked_claims = 0
         self.has_prefix_tenants = False
-        self.has_had_prefix_tenants = False
-        """Their keys outlast them, so a reload must not open the default keyspace to the clients without a tenant."""
         self.on_change: Callable[[Collection[str] | None], None] = lambda _keyspaces: None
         """Gets the keyspaces whose clients may have another tenant, or None for all."""
 
     def apply(self, file: NamespacesFile) -> None:
         """Applies a new configuration. Tenants that keep their name keep their usage."""
         previous, previous_by_user = self._by_name, self._by_user
-        previous_names = self._by_common_name.keys()
         self._by_name, self._by_user, self._by_common_name, self._by_authority = {}, {}, {}, {}
         self._default = None
         scopes = {tenant: (tenant.keyspace, tenant.namespace) for tenant in previous.values()}
         self.has_prefix_tenants = any(not entry.keyspace for entry in file.tenants)
-        self.has_had_prefix_tenants |= self.has_prefix_tenants
         for entry in file.tenants:
             tenant = self._by_name[entry.name] = self._tenant_for(entry, previous.get(entry.name))
             self._by_user.update(dict.fromkeys(entry.users, tenant))
@@ -92,8 +88,7 @@ class Tenants:
             self._by_authority.update(dict.fromkeys(entry.authorities, tenant))
             if entry.default:
                 self._default = tenant
-        users = self._by_user.keys()
-        self.released.on_reload(previous_names - self._by_common_name.keys(), previous_by_user.keys() - users, users)
+        self.released.on_file(set(self._by_common_name), set(self._by_user), has_prefix_tenants=self.has_prefix_tenants)
         self._by_keyspace = {tenant.keyspace: tenant for tenant in self._by_name.values() if tenant.keyspace}
         removed = [tenant for name, tenant in previous.items() if name not in self._by_name]
         for tenant in removed:

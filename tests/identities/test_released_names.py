@@ -130,6 +130,25 @@ def test_names_of_a_cluster_that_a_reload_removes_are_denied(site):
     wait_for(lambda: read(proxy, former) == (OK, [b"default"]))
 
 
+@pytest.mark.parametrize("workers", ["1", "2"])
+def test_name_that_the_file_loses_while_the_proxy_is_stopped_is_denied(site, workers):
+    file = site.directory / "tenants.yaml"
+    site.ctl("keyspace create filed")
+    file.write_text("tenants: [{name: filed, keyspace: filed, common_names: [agent-filed]}]")
+    proxy = site.start_proxy(flags={"namespaces-file": str(file), "workers": workers})
+    tenant = site.issue("agent-filed")
+    wait_for(lambda: read(proxy, tenant) == (OK, []))
+    proxy.stop()
+    file.write_text("tenants: []")
+    proxy.start()
+    wait_until_released(proxy, tenant)
+    proxy.stop()
+    (record,) = proxy.data_dir.glob("tenants-*.json")
+    record.unlink()
+    proxy.start()
+    wait_for(lambda: read(proxy, tenant) == (OK, [b"default"]))
+
+
 def test_restore_and_failed_import_of_a_keyspace_release_nothing(in_process_member, tmp_path):
     run(in_process_member, "keyspace create shop --common-name=old")
     run(in_process_member, f"--keyspace=shop put k {'v' * 2000}")

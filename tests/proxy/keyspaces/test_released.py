@@ -1,6 +1,7 @@
 """Released names at a proxy, and its copy of a cluster's list, without I/O."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -9,9 +10,11 @@ from kvorum.base.protocol import released_names
 from kvorum.base.protocol.identities import TenantMark
 from kvorum.base.protocol.methods import AUTHENTICATE
 from kvorum.base.protocol.released_names import Released, ReleasedList, read_released
+from kvorum.base.runtime.exit import StartFailed
 from kvorum.errors import ApiError
 from kvorum.pb.operator_pb2 import Catalog
-from kvorum.proxy.tenants.tenants import NOT_LOADED, RELEASED
+from kvorum.proxy.tenants.tenant_record import TenantRecord, read_record, record_path, write_record
+from kvorum.proxy.tenants.tenants import NO_TENANT, NOT_LOADED, RELEASED
 from tests.proxy.keyspaces.assembly import Client, Proxy, copy
 
 FALLBACKS = {
@@ -85,6 +88,46 @@ def test_name_that_a_reload_removes_is_denied_until_the_file_lists_it_again(prox
     assert Client(proxy).call() == scope
 
 
+@pytest.mark.parametrize("fallback", ["default keyspace", "default prefix tenant", "authority of a prefix"])
+@pytest.mark.parametrize(
+    "tenant",
+    ["keyspace: a, common_names: [cn]", "namespace: a/, common_names: [cn]", "namespace: a/, users: [cn]"],
+)
+@pytest.mark.parametrize("removal", ["before the stop", "while stopped"])
+def test_removed_name_stays_denied_after_a_restart(proxy, fallback, tenant, removal, tmp_path):
+    entries, _ = FALLBACKS[fallback]
+    path = record_path(str(tmp_path / "data"), "tenants.yaml")
+    proxy.tenants.released.on_change = partial(write_record, path)
+    proxy.load(f"{{name: a, {tenant}}}", *entries)
+    scope = Client(proxy).call()
+    if removal == "before the stop":
+        proxy.load(*entries)
+    restarted = Proxy(has_credentials=True)
+    restarted.tenants.released.resume(read_record(path))
+    restarted.load(*entries)
+    assert Client(restarted).call() == RELEASED
+    restarted.load(f"{{name: a, {tenant}}}", *entries)
+    assert Client(restarted).call() == scope
+    assert not restarted.tenants.released.removed
+
+
+def test_default_keyspace_stays_closed_after_a_restart_without_the_last_prefix_tenant(proxy):
+    proxy.load("{name: a, namespace: a/, common_names: [other]}")
+    restarted = Proxy(has_credentials=True)
+    restarted.tenants.released.resume(proxy.tenants.released.record)
+    restarted.load()
+    assert Client(restarted).call() == NO_TENANT
+
+
+@pytest.mark.parametrize("content", ["", "[]", "{}", '{"common_names": 1, "users": []}'])
+def test_damaged_record_fails_the_start_and_names_the_file(content, tmp_path):
+    path = record_path(str(tmp_path), "tenants.yaml")
+    path.write_text(content)
+    with pytest.raises(StartFailed, match=path.name):
+        read_record(path)
+    assert read_record(record_path(str(tmp_path), "other.yaml")) == TenantRecord()
+
+
 def test_token_of_a_removed_user_does_not_reach_the_default_tenant(proxy):
     default = FALLBACKS["default prefix tenant"][0]
     proxy.load("{name: a, namespace: a/, users: [alice]}", *default)
@@ -96,11 +139,14 @@ def test_token_of_a_removed_user_does_not_reach_the_default_tenant(proxy):
 
 
 def test_removed_name_can_be_lifted_once_a_cluster_lists_it(proxy):
+    records = []
+    proxy.tenants.released.on_change = records.append
     proxy.load("{name: a, keyspace: a, common_names: [cn]}")
     proxy.load()
     set_released(proxy, "cn")
     set_released(proxy)
     assert Client(proxy).call() == ""
+    assert records == [TenantRecord({"cn": 0}), TenantRecord()]
 
 
 class Cluster:
