@@ -342,7 +342,7 @@ AUTH: Final = (
         "false",
         "Enable v3 authentication, if it is disabled, before serving clients. A missing user root is created without "
         "a password, so this requires --client-cert-auth or --cluster-secret. A cluster that `kvorumctl cluster init "
-        "--from=SOURCE` has restored from a source without authentication keeps it disabled (kvorum only).",
+        "--from=SOURCE --disable-auth` has restored keeps it disabled (kvorum only).",
     ),
     Flag("bcrypt-cost", U, "10", "bcrypt cost factor for password hashes, 4 to 31."),
     Flag("auth-token-ttl", U, "300", "Seconds after its last use until a simple authentication token expires."),

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvorum.pb.join_pb2 import EtcdCopy, JoinStatus, RestorePlan
+from kvorum.pb.operator_pb2 import RestoreRecord
 
 INSTALL: Final = "`kvorum install member --from-etcd`"
 NEEDS_FROM_ETCD: Final = "has replaced etcd, whose data only `kvorumctl cluster init --from-etcd` keeps"
@@ -18,7 +19,7 @@ def position(copy: EtcdCopy) -> tuple[int, int]:
 
 
 def obstacle(statuses: Sequence[JoinStatus]) -> str:
-    """Returns the reason why these are not exactly the members of one stopped etcd cluster, or ""."""
+    """Returns the reason why these members cannot take the place of one stopped etcd cluster, or ""."""
     for status in statuses:
         if not status.HasField("etcd"):
             return f"{status.name} has no copy of a stopped etcd: run {INSTALL} there"
@@ -31,6 +32,8 @@ def obstacle(statuses: Sequence[JoinStatus]) -> str:
             listed = ", ".join(f"{member_id:x}" for member_id in sorted(status.etcd.member_ids))
             waiting = ", ".join(f"{member_id:x}" for member_id in member_ids)
             return f"the etcd of {status.name} had the members {listed}, but --join leads to {waiting}"
+    if not most_recent(statuses).etcd.has_auth and (names := [one.name for one in statuses if one.enables_auth]):
+        return f"etcd has no authentication, so --enable-auth of {', '.join(names)} would lock its clients out"
     return ""
 
 
@@ -40,9 +43,8 @@ def most_recent(statuses: Sequence[JoinStatus]) -> JoinStatus:
 
 def plan_for(copy: EtcdCopy, requested: RestorePlan) -> RestorePlan:
     """Keeps the revisions. Only the record's source and time come from the client."""
-    plan = RestorePlan(sha256=copy.sha256, size_bytes=copy.size_bytes, etcd=copy, record=requested.record)
-    plan.record.lacked_auth = not copy.has_auth
-    return plan
+    record = RestoreRecord(source_id=requested.record.source_id, unix_ms=requested.record.unix_ms)
+    return RestorePlan(sha256=copy.sha256, size_bytes=copy.size_bytes, etcd=copy, record=record)
 
 
 def covers(plan: RestorePlan, own: EtcdCopy | None) -> bool:

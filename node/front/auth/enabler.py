@@ -1,7 +1,7 @@
 """--enable-auth: enables authentication before the member accepts its first client.
 
-It proposes the same log entries as `kvorumctl auth enable`, so the other members need not know the flag. A cluster
-that was restored from a source without authentication keeps it disabled, because the flag is the installer's default.
+It proposes the same log entries as `kvorumctl auth enable`, so the other members need not know the flag. A restore
+with --disable-auth overrides the flag for good, because the flag is the installer's default.
 """
 
 from collections.abc import Callable

@@ -39,6 +39,7 @@ def status(number, term=2, index=10, cluster_id=7, member_ids=(1, 2, 3)):
         ([status(3, cluster_id=8)], "different etcd clusters"),
         ([JoinStatus(name="m3")], "m3 has no copy"),
         ([JoinStatus(name="m3", replaces_etcd=True)], "m3 has no copy"),
+        ([JoinStatus(name="m3", etcd=status(3).etcd, enables_auth=True)], "--enable-auth of m3 would lock"),
     ],
 )
 def test_every_member_of_etcd_needs_a_copy(third, expected):

@@ -58,6 +58,19 @@ def test_restore_keeps_the_sources_lack_of_authentication_and_retention(tmp_path
 
 
 @pytest.mark.live
+@pytest.mark.slow
+def test_enable_auth_that_is_added_after_a_restore_takes_effect(tmp_path, snapshot):
+    with machines(tmp_path, 1) as cluster:
+        launch(cluster)
+        restore(cluster, f"--from={snapshot}")
+        (member,) = cluster.members
+        member.stop()
+        member.flags["enable-auth"] = "true"
+        member.start()
+        assert cluster.client.auth_enabled()
+
+
+@pytest.mark.live
 @pytest.mark.full
 @pytest.mark.always
 def test_three_members_get_keyspaces_and_settings_and_a_replaced_one_enables_nothing(tmp_path):

@@ -129,6 +129,9 @@ async def restore(context: OperatorContext) -> None:
                 contents = snapshot.inspect(has_checksum=not flags["skip-hash-check"])
                 _require_requested_auth(context, contents, candidates.members_enabling_auth)
                 plan = _plan(context, snapshot, contents, source_id)
+                # Otherwise the members would also ignore an --enable-auth that an operator adds later.
+                is_overriding = flags["disable-auth"] or bool(candidates.members_enabling_auth)
+                plan.record.lacked_auth = is_overriding and not contents.has_auth
                 await _confirm_omissions(context, snapshot.omissions)
                 await _confirm_contents(context, contents)
                 is_new = True
@@ -202,7 +205,7 @@ def _plan(context: OperatorContext, snapshot: Snapshot, contents: Contents, sour
         size_bytes=snapshot.size_bytes,
         min_revision=min_revision,
         is_replica=flags["replica"],
-        record=RestoreRecord(source_id=source_id, unix_ms=now_ms, lacked_auth=not contents.has_auth),
+        record=RestoreRecord(source_id=source_id, unix_ms=now_ms),
     )
 
 
