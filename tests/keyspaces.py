@@ -1,7 +1,7 @@
 """Creates and changes named keyspaces on real members."""
 
+from kvorum.client.operator_api import CREATE
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, CreateRequest, DescribeRequest
-from kvorum.tools.source.catalog import CREATE
 from loadtest.harness.launcher import Server, wait_until
 from tests.waiting import DEADLINE_S
 

@@ -18,6 +18,7 @@ from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.runtime.collector import COLLECTED
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.hpack import encode_stateless
+from kvorum.client.operator_api import PROVISION
 from kvorum.embed.ports import Port
 from kvorum.node.raft.peers.peer import ENTRIES, FORWARD, MESSAGES
 from kvorum.pb import rpc_pb2 as rpc
@@ -25,7 +26,6 @@ from kvorum.pb.election_pb2 import CampaignRequest, ProclaimRequest, ResignReque
 from kvorum.pb.lock_pb2 import LockRequest, UnlockRequest
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
 from kvorum.server.json_api.routes import ROUTES
-from kvorum.tools.source.catalog import PROVISION
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.launcher import Kind, Server
 from loadtest.harness.proxies import Gateway, Proxy

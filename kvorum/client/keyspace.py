@@ -10,20 +10,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.protocol import keyspaces
 from kvorum.base.upstream.endpoints import Endpoint, Endpoints
 from kvorum.base.upstream.upstream import DialOptions, PendingCall, Upstream
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
-from kvorum.client.api import Method
+from kvorum.client.copies import find_serving
 from kvorum.client.core import Core
 from kvorum.client.credentials import Fields
 from kvorum.client.exceptions import EtcdError, Refused, Timeout, Unavailable
+from kvorum.client.operator_api import LIST
 from kvorum.client.settings import PythonLog, Settings
 from kvorum.errors import NOT_ACTIVE_MESSAGES, OPERATOR_REQUIRED, Code
-from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
-
-LIST = Method(methods.OPERATOR_LIST, ListRequest, Catalog)
+from kvorum.pb.operator_pb2 import CatalogEntry, ListRequest
 
 _TOKEN_FIELD = keyspaces.OPERATOR_TOKEN.encode()
 
@@ -128,10 +127,9 @@ class KeyspaceCore(Core):
                     await self.sleep_with_jitter(0.1)
                 raise
             entries += [keyspace.entry for keyspace in catalog.keyspaces]
-            for entry in entries:
-                if entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN):
-                    self.upstream.prefer(self._operator.upstream.endpoints.current)
-                    return entry
+            if (serving := find_serving(catalog.keyspaces)) is not None:
+                self.upstream.prefer(self._operator.upstream.endpoints.current)
+                return serving
         if len(unsupported) == len(endpoints):
             raise Refused(keyspaces.UNSUPPORTED, Code.UNIMPLEMENTED, unsupported[0].endpoint)
         if entries:

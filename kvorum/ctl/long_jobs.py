@@ -15,7 +15,6 @@ from google.protobuf.message import Message
 from kvorum import AsyncClient, Busy, Compacted, EtcdError, NoSpace, Timeout, Unavailable, errors
 from kvorum.base.backoff import Backoff
 from kvorum.base.cli.progress_bar import ProgressBar
-from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.tenancy.limit_errors import names_rate_limit
 from kvorum.client import api
@@ -23,9 +22,6 @@ from kvorum.ctl.session import argument_bytes
 from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeStreamResponse
-from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
-
-USAGE: Final = api.Method(methods.USAGE, UsageRequest, UsageResponse)
 
 OUTAGE_S: Final = 30.0
 BACKOFF: Final = Backoff(0.05, 1.0)

@@ -15,9 +15,9 @@ import uvloop
 
 from kvorum.base.wire.tls import client_context
 from kvorum.client import api
+from kvorum.client.operator_api import CREATE, PROVISION
 from kvorum.pb.operator_pb2 import CreateRequest, Settings
 from kvorum.pb.rpc_pb2 import PutRequest, RequestOp, TxnRequest
-from kvorum.tools.source.catalog import CREATE, PROVISION
 from loadtest import options
 from loadtest.harness.deployment import Deployment, running_deployment, tenant
 from loadtest.harness.launcher import Server

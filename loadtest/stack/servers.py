@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvorum import Client, EtcdError
 from kvorum.base.protocol.identities import TenantMark
-from kvorum.client.keyspace import LIST
+from kvorum.client.operator_api import LIST
 from kvorum.pb.operator_pb2 import ListRequest
 from loadtest.generators.go_load import LoadFailed
 from loadtest.harness.deployment import Deployment

@@ -12,9 +12,9 @@ import pytest
 
 from kvorum import Client
 from kvorum.client import api
+from kvorum.client.operator_api import PROVISION
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.pb.rpc_pb2 import RangeRequest
-from kvorum.tools.source.catalog import PROVISION
 from loadtest.harness.deployment import Deployment, tenant
 from loadtest.harness.secure_cluster import PASSWORD, disposable_cluster
 from tests.servers import COMMON_FLAGS, SUBJECT, start_kvorum, start_proxy

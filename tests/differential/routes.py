@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 import pytest
 
 from kvorum import Client
+from kvorum.client.operator_api import CREATE
 from kvorum.pb.operator_pb2 import CreateRequest
-from kvorum.tools.source.catalog import CREATE
 from loadtest.harness.launcher import Server
 from tests.servers import start_in_process_proxy
 from tests.waiting import DEADLINE_S

@@ -10,7 +10,7 @@ import pytest
 from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.protocol.identities import FORWARDED_USER
-from kvorum.ctl.admin.survey import LIST_CLIENTS
+from kvorum.client.operator_api import LIST_CLIENTS
 from kvorum.node.apply.mvcc.database import REVOKED_NAMES_FORMAT, Database
 from kvorum.pb.rpc_pb2 import PutRequest
 from kvorum.tools.source.network import ClusterConnection

@@ -9,9 +9,9 @@ import pytest
 
 from kvorum import Client
 from kvorum.client import api
+from kvorum.client.operator_api import CHANGE, DESCRIBE
 from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, DescribeRequest
 from kvorum.pb.rpc_pb2 import AlarmRequest
-from kvorum.tools.source.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool_path
 from tests.upgrade.harness import REPEATS, restart_together, secure_cluster, writing

@@ -11,9 +11,10 @@ import pytest
 
 from kvorum import Client, EtcdError, __version__
 from kvorum.client.api import TXN
+from kvorum.client.operator_api import CREATE
 from kvorum.pb.operator_pb2 import CreateRequest, ListRequest
 from kvorum.pb.rpc_pb2 import TxnRequest
-from kvorum.tools.source.catalog import CREATE, LIST
+from kvorum.tools.source.catalog import LIST
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.replicas import tool_path
 from tests.upgrade.harness import REPEATS, restart_together, secure_cluster, writing

@@ -11,7 +11,7 @@ import pytest
 
 from kvorum import Client, __version__
 from kvorum.base.protocol.identities import TenantMark
-from kvorum.client.keyspace import LIST
+from kvorum.client.operator_api import LIST
 from kvorum.pb.operator_pb2 import ListRequest
 from loadtest.harness.deployment import Deployment
 from loadtest.harness.launcher import Kind

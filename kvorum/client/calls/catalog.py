@@ -3,25 +3,19 @@
 from __future__ import annotations
 
 import secrets
-from typing import Any, Final
+from functools import partial
+from typing import Any
 
 from kvorum import errors
-from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.protocol import keyspaces
 from kvorum.base.protocol.tombstones import is_tombstone
-from kvorum.base.tenancy.tenant_settings import has_tenant_settings
-from kvorum.client.api import Method
+from kvorum.client.copies import PREFERRED, change_method, create_method, edit_until_stored, find_created, list_pages
 from kvorum.client.exceptions import Busy, EtcdError, Refused
 from kvorum.client.interfaces import Timeout, UnaryCore
+from kvorum.client.operator_api import LIST, in_keyspace
 from kvorum.client.values import Keyspace, KeyspaceSettings
 from kvorum.errors import Code
-from kvorum.pb import operator_pb2 as operator
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, CreateRequest, Description, ListRequest, Settings
-
-MAX_UPDATE_ATTEMPTS: Final = 100
-
-_LIST: Final = Method(methods.OPERATOR_LIST, ListRequest, operator.Catalog)
-_STATES: Final = ("active", "frozen", "replica", "retired", "importing", "moved")
-"""In the order in which the copies of one name are listed."""
 
 
 class Catalog:
@@ -34,37 +28,39 @@ class Catalog:
 
     async def create(self, name: str, requested: KeyspaceSettings) -> None:
         settings = with_changes(Settings(quota_bytes=keyspaces.DEFAULT_QUOTA_BYTES), requested)
-        path = methods.OPERATOR_PROVISION if has_tenant_settings(settings) else methods.OPERATOR_CREATE
         nonce, lineage = secrets.randbits(31), secrets.randbits(63) or 1
         request = CreateRequest(name=name, nonce=nonce, lineage=lineage, settings=settings)
         try:
-            await self._core.call(Method(path, CreateRequest, Description), request, timeout=self._timeout)
+            await self._core.call(create_method(settings), request, timeout=self._timeout)
         except Refused as error:
             if error.message != errors.KEYSPACE_EXISTS.message:
                 raise
             copies = await self._copies(name)
             if copies and is_tombstone(copies[0].entry):
                 raise _not_active(copies[0].entry) from None
-            if all(copy.entry.id >> 32 != nonce for copy in copies):  # otherwise the core has retried this request
+            if find_created(copies, nonce) is None:  # otherwise the core has retried this request
                 raise
 
     async def update(self, name: str, requested: KeyspaceSettings) -> None:
-        """The change is conditional on the entry's version, so it never undoes a concurrent revocation."""
-        for _ in range(MAX_UPDATE_ATTEMPTS):
-            entry = await self._active_entry(name)
-            settings = with_changes(entry.settings, requested)
-            if settings == entry.settings:
-                return
-            path = methods.OPERATOR_CONFIGURE if has_tenant_settings(settings) else methods.OPERATOR_CHANGE
-            method = Method(keyspaces.path_prefix(entry.id, keyspaces.ANY_EPOCH) + path, ChangeRequest, Description)
-            request = ChangeRequest(action=ChangeRequest.UPDATE, id=entry.id, version=entry.version, settings=settings)
-            try:
-                await self._core.call(method, request, timeout=self._timeout)
-                return
-            except EtcdError as error:
-                if error.message != errors.ENTRY_CHANGED.message:
-                    raise
-        raise Busy(f'kvorum: keyspace "{name}" keeps changing', Code.ABORTED)
+        def edit(settings: Settings) -> None:
+            settings.CopyFrom(with_changes(settings, requested))
+
+        entry = await self._active_entry(name)
+        if await edit_until_stored(entry, edit, self._store, lambda _: self._active_entry(name)) is None:
+            raise Busy(f'kvorum: keyspace "{name}" keeps changing', Code.ABORTED)
+
+    async def _store(self, entry: CatalogEntry, settings: Settings) -> CatalogEntry | None:
+        """Returns the entry with these settings, or None if another client has changed it."""
+        if settings == entry.settings:
+            return entry
+        method = in_keyspace(change_method(settings), entry.id)
+        request = ChangeRequest(action=ChangeRequest.UPDATE, id=entry.id, version=entry.version, settings=settings)
+        try:
+            return (await self._core.call(method, request, timeout=self._timeout)).entry
+        except EtcdError as error:
+            if error.message != errors.ENTRY_CHANGED.message:
+                raise
+            return None
 
     async def _active_entry(self, name: str) -> CatalogEntry:
         copies = await self._copies(name)
@@ -76,18 +72,17 @@ class Catalog:
 
     async def _copies(self, name: str | None) -> list[Description]:
         request = ListRequest(names=[] if name is None else [name], usage=True, tombstones=True)
-        copies: list[Description] = []
-        while True:
-            try:
-                page = await self._core.call(_LIST, request, timeout=self._timeout)
-            except EtcdError as error:
-                if error.code == Code.UNIMPLEMENTED:
-                    raise Refused(keyspaces.UNSUPPORTED, error.code, error.endpoint) from None
-                raise
-            copies += page.keyspaces
-            if not page.more:
-                return sorted(copies, key=lambda copy: (copy.entry.name, _STATES.index(_state_of(copy.entry))))
-            request.after_id = page.keyspaces[-1].entry.id
+        try:
+            pages = await list_pages(partial(self._core.call, LIST, timeout=self._timeout), request)
+        except EtcdError as error:
+            if error.code == Code.UNIMPLEMENTED:
+                raise Refused(keyspaces.UNSUPPORTED, error.code, error.endpoint) from None
+            raise
+        return sorted((copy for page in pages for copy in page.keyspaces), key=_listing_order)
+
+
+def _listing_order(copy: Description) -> tuple[str, bool, int]:
+    return copy.entry.name, is_tombstone(copy.entry), PREFERRED.index(copy.entry.state)
 
 
 def with_changes(settings: Settings, requested: KeyspaceSettings) -> Settings:

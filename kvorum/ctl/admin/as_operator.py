@@ -7,29 +7,21 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvorum import AsyncClient, Client, EtcdError, errors
-from kvorum.base.protocol import methods
-from kvorum.base.protocol.keyspaces import ANY_EPOCH, UNSUPPORTED, path_prefix
+from kvorum.base.protocol.keyspaces import UNSUPPORTED
 from kvorum.client import api
-from kvorum.client.keyspace import LIST
+from kvorum.client.copies import require_serving
+from kvorum.client.operator_api import DESCRIBE, LIST, SNAPSHOT, in_keyspace
 from kvorum.ctl.session import Session, create_client, to_command_error
-from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, DescribeRequest, Description, ListRequest, Users
+from kvorum.pb.operator_pb2 import DescribeRequest, ListRequest, Users
 from kvorum.pb.rpc_pb2 import AuthUserChangePasswordRequest, SnapshotRequest, SnapshotResponse
-
-
-def _path_prefix_of(catalog: Catalog, name: str) -> str:
-    for entry in (keyspace.entry for keyspace in catalog.keyspaces):
-        if entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN):
-            return path_prefix(entry.id, ANY_EPOCH)
-    problem = "is not active here" if catalog.keyspaces else "does not exist"
-    raise EtcdError(f'kvorum: keyspace "{name}" {problem}', errors.Code.FAILED_PRECONDITION)
 
 
 async def operator_method[Q: Message, R: Message](
     client: AsyncClient, name: str, method: api.Method[Q, R]
 ) -> api.Method[Q, R]:
     """The method in this keyspace, for a client of the default keyspace. Raises EtcdError."""
-    prefix = _path_prefix_of(await client.call(LIST, ListRequest(names=[name])), name)
-    return api.Method(prefix + method.path, method.request, method.reply)
+    catalog = await client.call(LIST, ListRequest(names=[name]))
+    return in_keyspace(method, require_serving(catalog, name).id)
 
 
 async def snapshot_method(
@@ -40,26 +32,26 @@ async def snapshot_method(
         catalog = await client.call(LIST, ListRequest(names=[name]), timeout=timeout_s)
     except EtcdError as error:
         raise EtcdError(UNSUPPORTED, error.code) if error.code == errors.Code.UNIMPLEMENTED else error from None
-    return api.StreamingMethod(
-        _path_prefix_of(catalog, name) + methods.OPERATOR_SNAPSHOT, SnapshotRequest, SnapshotResponse
-    )
+    return in_keyspace(SNAPSHOT, require_serving(catalog, name).id)
+
+
+def _call[Q: Message, R: Message](session: Session, name: str | None, method: api.Method[Q, R], request: Q) -> R:
+    """Makes one call in the keyspace with this name, or else in the default one. Raises EtcdError."""
+    with create_client(Client, session.cluster_client_kwargs) as client:
+        if name:
+            catalog = client.call(LIST, ListRequest(names=[name]))
+            method = in_keyspace(method, require_serving(catalog, name).id)
+        return client.call(method, request)
 
 
 def read_users(session: Session) -> Users:
     """Returns the users of the session's keyspace, with their options. Raises EtcdError."""
-    with create_client(Client, session.cluster_client_kwargs) as client:
-        name = session.keyspace
-        prefix = _path_prefix_of(client.call(LIST, ListRequest(names=[name])), name) if name else ""
-        method = api.Method(prefix + methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
-        return client.call(method, DescribeRequest(users=True)).users
+    return _call(session, session.keyspace, DESCRIBE, DescribeRequest(users=True)).users
 
 
 def change_password(session: Session, name: str, request: AuthUserChangePasswordRequest) -> Any:
     """Returns the response. Raises CommandFailed."""
-    method = api.USER_CHANGE_PASSWORD
     try:
-        with create_client(Client, session.cluster_client_kwargs) as client:
-            prefix = _path_prefix_of(client.call(LIST, ListRequest(names=[name])), name)
-            return client.call(api.Method(prefix + method.path, method.request, method.reply), request)
+        return _call(session, name, api.USER_CHANGE_PASSWORD, request)
     except EtcdError as error:
         raise to_command_error(error) from None

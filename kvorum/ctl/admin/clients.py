@@ -10,8 +10,9 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.escapes import escape
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.client import api
+from kvorum.client.operator_api import LIST_CLIENTS
 from kvorum.ctl.admin.as_operator import operator_method
-from kvorum.ctl.admin.survey import LIST_CLIENTS, MAX_URLS
+from kvorum.ctl.admin.survey import MAX_URLS
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
 from kvorum.errors import PERMISSION_DENIED, USER_EMPTY, USER_NOT_FOUND, Code
 from kvorum.pb.clients_pb2 import ClientList, ClientQuery

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from typing import Final
 
 from kvorum.base.cli.commands import CommandFailed
+from kvorum.client.copies import edit_until_stored
 from kvorum.ctl.context import OperatorContext
 from kvorum.pb.operator_pb2 import CatalogEntry, Settings
 from kvorum.tools.replication.settings import update_settings
 from kvorum.tools.source.interfaces import Fenced
 from kvorum.tools.source.operator_client import state_name
 
-MAX_EDIT_ATTEMPTS: Final = 100
 EDIT_BACKOFF_S: Final = 0.02
 
 
@@ -25,17 +25,24 @@ def require_unfrozen(entry: CatalogEntry) -> None:
 
 async def edit_settings(context: OperatorContext, entry: CatalogEntry, edit: Callable[[Settings], None]) -> Settings:
     """Stores the settings as `edit` changes them. After a concurrent change, it edits the new ones."""
-    keyspace, state = context.keyspaces.open(entry), entry.state
-    for attempt in range(1, MAX_EDIT_ATTEMPTS + 1):
-        require_unfrozen(entry)
-        if entry.state != state:
-            raise CommandFailed(f"the keyspace has become {state_name(entry)} meanwhile")
-        settings = Settings()
-        settings.CopyFrom(entry.settings)
-        edit(settings)
+    keyspace = context.keyspaces.open(entry)
+
+    async def store(current: CatalogEntry, settings: Settings) -> CatalogEntry | None:
         try:
-            return (await update_settings(keyspace, entry, settings)).settings
+            return await update_settings(keyspace, current, settings)
         except Fenced:
-            await asyncio.sleep(random.uniform(0, attempt * EDIT_BACKOFF_S))
-            entry = (await keyspace.peek()).entry
-    raise CommandFailed("other commands keep changing the keyspace: try again")
+            return None
+
+    async def read_again(conflicts: int) -> CatalogEntry:
+        await asyncio.sleep(random.uniform(0, conflicts * EDIT_BACKOFF_S))
+        current = (await keyspace.peek()).entry
+        require_unfrozen(current)
+        if current.state != entry.state:
+            raise CommandFailed(f"the keyspace has become {state_name(current)} meanwhile")
+        return current
+
+    require_unfrozen(entry)
+    stored = await edit_until_stored(entry, edit, store, read_again)
+    if stored is None:
+        raise CommandFailed("other commands keep changing the keyspace: try again")
+    return stored.settings

@@ -8,15 +8,16 @@ from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from functools import cache
 
+from kvorum import EtcdError
 from kvorum.base.cli.commands import CommandFailed, Invocation
 from kvorum.base.escapes import escape
 from kvorum.base.protocol.identities import TenantMark
 from kvorum.client import api
-from kvorum.client.keyspace import LIST
-from kvorum.ctl.admin.survey import LIST_CLIENTS
+from kvorum.client.copies import require_serving
+from kvorum.client.operator_api import LIST, LIST_CLIENTS
 from kvorum.ctl.session import Session, create_client
 from kvorum.pb.clients_pb2 import ClientQuery, ServerProcess
-from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
+from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.pb.rpc_pb2 import MemberListRequest
 from kvorum.server.clients.merge import UNRESPONSIVE_S, reporting_workers
 from kvorum.tools.source.interfaces import Connection, ReplicationError, with_retries
@@ -27,18 +28,17 @@ def find_tenant(invocation: Invocation) -> tuple[TenantMark, list[str]]:
     """The mark of the keyspace in --tenant, and the URLs of the running proxies. Raises CommandFailed."""
     session, name = Session(invocation), invocation.flags["tenant"]
     catalog: Catalog = session.call(ListRequest(names=[name]), method=LIST)
-    entries = [item.entry for item in catalog.keyspaces]
-    serving = [entry for entry in entries if entry.state in (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)]
-    if not serving:
-        problem = "is not active here" if entries else "does not exist"
-        raise CommandFailed(f'kvorum: keyspace "{name}" {problem}')
+    try:
+        entry = require_serving(catalog, name)
+    except EtcdError as error:
+        raise CommandFailed(error.message) from None
 
     async def find_urls() -> set[str]:
         async with aclosing(create_client(ClusterConnection, session.cluster_client_kwargs | {"role": "member"})) as db:
             return {worker.client_url for worker in await running_proxies(db, "the endpoints lack")}
 
     try:
-        return TenantMark(name, serving[0].lineage), sorted(asyncio.run(find_urls()) - {""})
+        return TenantMark(name, entry.lineage), sorted(asyncio.run(find_urls()) - {""})
     except ReplicationError as error:
         raise CommandFailed(str(error)) from None
 

@@ -7,29 +7,18 @@ from functools import partial
 from typing import Final
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import MAX_REVOKED
 from kvorum.base.tenancy import tenant_settings
 from kvorum.base.tenancy.tenant_settings import revoked_names_error
-from kvorum.client import api
-from kvorum.client.keyspace import LIST
+from kvorum.client.operator_api import LIST
 from kvorum.ctl.admin.accounts import RevokedNames
 from kvorum.ctl.admin.keyspace_settings import edit_settings
 from kvorum.ctl.context import OperatorContext
-from kvorum.pb.operator_pb2 import (
-    CatalogEntry,
-    EditRevocationsRequest,
-    Identities,
-    IdentitiesResponse,
-    ListRequest,
-    RevokeRequest,
-    Settings,
-)
+from kvorum.pb.operator_pb2 import CatalogEntry, EditRevocationsRequest, Identities, ListRequest, Settings
 from kvorum.tools.source.etcd import is_unimplemented
 from kvorum.tools.source.interfaces import ReplicationError, with_retries
 from kvorum.tools.source.operator_client import OperatorClient
 
-REVOKE: Final = api.Method(methods.OPERATOR_REVOKE, RevokeRequest, IdentitiesResponse)
 NOT_ACTIVE_HINT: Final = "Run this in the cluster that serves the keyspace, after any move has finished."
 
 

@@ -13,9 +13,9 @@ import orjson
 
 from kvorum import AsyncClient, EtcdError, LoginFailed
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
-from kvorum.base.protocol.methods import CLIENTS_LIST
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.client import api
+from kvorum.client.operator_api import LIST_CLIENTS
 from kvorum.ctl.methods import PlainMethod
 from kvorum.ctl.session import LoginRejected, Session, create_client
 from kvorum.ctl.tls_hints import tls_hint
@@ -24,8 +24,6 @@ from kvorum.pb.clients_pb2 import ClientList, ClientQuery, ServerProcess
 from kvorum.pb.rpc_pb2 import Member, MemberListRequest, StatusRequest, StatusResponse
 from kvorum.server.status.facts import REPORT, Facts
 from kvorum.tools.scrape import Sample, http_context, read_metrics
-
-LIST_CLIENTS: Final = api.Method(CLIENTS_LIST, ClientQuery, ClientList)
 
 DEFAULT_TIMEOUT_S: Final = 5.0
 MAX_URLS: Final = 64

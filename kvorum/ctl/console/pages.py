@@ -14,12 +14,11 @@ from urllib.error import HTTPError
 import orjson
 
 from kvorum import EtcdError
-from kvorum.base.protocol.methods import OPERATOR_SHARE_RATES
 from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.client import api
-from kvorum.client.keyspace import LIST
-from kvorum.ctl.admin.survey import DEFAULT_TIMEOUT_S, LIST_CLIENTS, MAX_URLS
+from kvorum.client.operator_api import LIST, LIST_CLIENTS, SHARE_RATES
+from kvorum.ctl.admin.survey import DEFAULT_TIMEOUT_S, MAX_URLS
 from kvorum.ctl.certificate_files import read_common_name
 from kvorum.ctl.console.calls import Calls
 from kvorum.ctl.session import PROBE_TIMEOUT_S, Session
@@ -36,7 +35,6 @@ from kvorum.server.json_api.call import respond_with_error
 from kvorum.server.status.facts import REPORT
 from kvorum.tools.scrape import http_context, read_page
 
-_SHARE_RATES: Final = api.Method(OPERATOR_SHARE_RATES, ShareRequest, ShareResponse)
 _REPORT: Final = SimpleNamespace(path=REPORT, reply=SimpleNamespace(FromString=bytes))  # Its messages are JSON.
 _UNSUPPORTED: Final = "Only kvorum's members provide this. The server is etcd, or an earlier release of kvorum."
 _OUTAGE_STATUSES: Final = (429, 500, 503, 504)
@@ -144,7 +142,7 @@ class Pages:
         if limited := [one.entry.id for one in catalog.keyspaces if has_rate_limit(one.entry.settings)]:
             shares = ShareResponse()
             with suppress(EtcdError):  # Only the leader has these counts. Without one, they are reported as unknown.
-                shares = await self._core.call(_SHARE_RATES, ShareRequest(keyspace_ids=limited))
+                shares = await self._core.call(SHARE_RATES, ShareRequest(keyspace_ids=limited))
             for keyspace_id, count in zip_longest(limited, shares.rejected_calls):
                 rows[keyspace_id]["rate_limited"] = count
         return page

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 from typing import Any
 
 from kvorum.base.cli.revision_bump import describe_rise
+from kvorum.client.copies import SERVING
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description
 from kvorum.tools.replication.leftovers import format_names, list_names
 from kvorum.tools.replication.standby.results import DEFAULT
-from kvorum.tools.source.catalog import SERVING
 from kvorum.tools.source.operator_client import state_name
 
 

@@ -40,13 +40,8 @@ from kvorum.tools.backup.sources import POLL_S, Cluster, Connect, Copy, Poll, Su
 from kvorum.tools.backup.space import Space
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.writer import COMMIT_S, StoreRetries, TakeoverRule, Writer, take_over
-from kvorum.tools.source.interfaces import (
-    Host,
-    ReplicationError,
-    TransientError,
-    cancel_and_wait,
-    run_with_background,
-)
+from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError
+from kvorum.tools.tasks import cancel_and_wait, run_with_background
 
 STARTING_WATCHES: Final = 16
 RETRY_S: Final = 0.5

@@ -22,7 +22,8 @@ from kvorum.tools.backup.observer import Observer
 from kvorum.tools.backup.recorder import PollMarks, Recorder
 from kvorum.tools.backup.sources import Copy, choose
 from kvorum.tools.backup.writer import Writer
-from kvorum.tools.source.interfaces import Host, ReplicationError, cancel_and_wait
+from kvorum.tools.source.interfaces import Host, ReplicationError
+from kvorum.tools.tasks import cancel_and_wait
 
 RETRY_S: Final = 0.2
 MAX_RETRY_S: Final = 2.0

@@ -28,7 +28,7 @@ from google.protobuf.message import DecodeError
 from kvorum.pb.backup_pb2 import Base, BaseContents, Index, Manifest, Receipt, Segment, Timeline
 from kvorum.tools.backup.interfaces import BackupError, DamagedObject, MissingObject
 from kvorum.tools.backup.stores.objects import Objects
-from kvorum.tools.source.interfaces import cancel_and_wait
+from kvorum.tools.tasks import cancel_and_wait
 
 FORMAT: Final = 2
 

@@ -22,7 +22,7 @@ from typing import Final
 from kvorum.tools.backup import layout, receipt
 from kvorum.tools.backup.interfaces import MissingObject, StoreUnavailable
 from kvorum.tools.backup.stores.objects import Objects
-from kvorum.tools.source.interfaces import gather_or_cancel
+from kvorum.tools.tasks import gather_or_cancel
 
 FLOOR_STEP: Final = 32
 RETAINED: Final = 16

@@ -18,8 +18,9 @@ from kvorum.pb.backup_pb2 import Observation, Timeline
 from kvorum.pb.operator_pb2 import ClusterSettings, Description, Users
 from kvorum.tools.backup.writer import Writer
 from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
-from kvorum.tools.source.interfaces import Host, run_with_background
+from kvorum.tools.source.interfaces import Host
 from kvorum.tools.source.operator_client import OperatorClient, auth_version
+from kvorum.tools.tasks import run_with_background
 
 USERS_PAUSE_S: Final = 1.0
 LIST_LEASES_S: Final = 10.0

@@ -38,7 +38,8 @@ from kvorum.tools.backup import layout, manifests, retention
 from kvorum.tools.backup.interfaces import BackupError, Fenced, MissingObject, StoreFull, StoreUnavailable
 from kvorum.tools.backup.retention import Garbage
 from kvorum.tools.backup.writer import Writer
-from kvorum.tools.source.interfaces import Host, cancel_and_wait, gather_or_cancel, run_with_background
+from kvorum.tools.source.interfaces import Host
+from kvorum.tools.tasks import cancel_and_wait, gather_or_cancel, run_with_background
 
 PRUNE_S: Final = 10.0
 SWEEP_S: Final = 3600.0

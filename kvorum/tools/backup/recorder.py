@@ -28,7 +28,8 @@ from kvorum.tools.backup.observer import Observer
 from kvorum.tools.backup.sources import Copy, Poll
 from kvorum.tools.backup.writer import Writer
 from kvorum.tools.source.batches import Batch, RawWatchResponse, SourceCompacted
-from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError, run_with_background
+from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError
+from kvorum.tools.tasks import run_with_background
 
 QUEUE_BYTES: Final = 4 << 20
 LINGER_S: Final = 0.05

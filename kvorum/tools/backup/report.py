@@ -5,16 +5,10 @@ From the first report on, the cluster expects a backup. A server that lacks the 
 
 from __future__ import annotations
 
-from typing import Final
-
-from kvorum.base.protocol import methods
-from kvorum.client.api import Method
+from kvorum.client.operator_api import REPORT_BACKUP
 from kvorum.errors import Code
-from kvorum.pb.operator_pb2 import ForgetBackupRequest, ForgetBackupResponse, ReportBackupRequest, ReportBackupResponse
+from kvorum.pb.operator_pb2 import ReportBackupRequest
 from kvorum.tools.source.interfaces import Connection, ReplicationError
-
-REPORT_BACKUP: Final = Method(methods.OPERATOR_REPORT_BACKUP, ReportBackupRequest, ReportBackupResponse)
-FORGET_BACKUP: Final = Method(methods.OPERATOR_FORGET_BACKUP, ForgetBackupRequest, ForgetBackupResponse)
 
 
 async def report_age(connection: Connection, age_ms: int | None, *, is_unconfirmed: bool = False) -> None:

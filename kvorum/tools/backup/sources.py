@@ -17,11 +17,12 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum.client import api
+from kvorum.client.copies import SERVING
 from kvorum.pb.backup_pb2 import Timeline
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
 from kvorum.pb.rpc_pb2 import MemberListRequest, StatusRequest
 from kvorum.tools.backup.interfaces import BackupError
-from kvorum.tools.source.catalog import SERVING, CatalogClient
+from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.etcd import EtcdSource, Source, open_source
 from kvorum.tools.source.interfaces import Connection, Host, KeyspacesUnsupported, ReplicationError, TransientError
 from kvorum.tools.source.operator_client import OperatorClient

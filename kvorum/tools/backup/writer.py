@@ -30,7 +30,8 @@ from kvorum.tools.backup.space import Space
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.retries import Retries
 from kvorum.tools.source.batches import Batch
-from kvorum.tools.source.interfaces import Host, gather_or_cancel
+from kvorum.tools.source.interfaces import Host
+from kvorum.tools.tasks import gather_or_cancel
 
 COMMIT_S: Final = 0.4
 """The default of --commit-interval. A change of the index never waits for longer."""

@@ -24,16 +24,9 @@ from kvorum.pb.operator_pb2 import CatalogEntry, Description, Progress
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.tools.source.batches import HISTORY_TIMEOUT_S, SourceCompacted
 from kvorum.tools.source.etcd import Source
-from kvorum.tools.source.interfaces import (
-    RETRY_DELAY_S,
-    Diverged,
-    Host,
-    ReplicationError,
-    WrongRole,
-    gather_or_cancel,
-    with_retries,
-)
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Diverged, Host, ReplicationError, WrongRole, with_retries
 from kvorum.tools.source.operator_client import OperatorClient, state_name
+from kvorum.tools.tasks import gather_or_cancel
 
 COMPARED_REVISIONS: Final = 16
 COMPACTED_HISTORY_TIMEOUT_S: Final = 3.0

@@ -52,9 +52,9 @@ from kvorum.tools.source.interfaces import (
     ReplicationError,
     TransientError,
     listening_endpoints,
-    run_with_background,
 )
 from kvorum.tools.source.operator_client import OperatorClient, auth_version, is_frozen_by
+from kvorum.tools.tasks import run_with_background
 
 CAUGHT_UP_S: Final = 0.25
 """The source is frozen once a catch-up takes at most this long, or an eighth of the freeze timeout if that is more."""

@@ -30,9 +30,9 @@ from kvorum.tools.source.interfaces import (
     Host,
     ReplicationError,
     TransientError,
-    run_with_background,
 )
 from kvorum.tools.source.operator_client import OperatorClient
+from kvorum.tools.tasks import run_with_background
 
 BACKOFF: Final = Backoff(RETRY_DELAY_S / 4, 2.0)
 

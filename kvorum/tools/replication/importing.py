@@ -24,6 +24,8 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum import errors
 from kvorum.base.tenancy.tenant_settings import COMMON_NAME, identities_of
+from kvorum.client.copies import SERVING, find_created
+from kvorum.client.operator_api import CREATE
 from kvorum.pb.operator_pb2 import (
     Catalog,
     CatalogEntry,
@@ -38,7 +40,7 @@ from kvorum.tools.replication.claim import TAKEOVER_S, Claim
 from kvorum.tools.replication.cutover import LEASES_PER_WRITE
 from kvorum.tools.replication.ordered_writes import OrderedWrites
 from kvorum.tools.replication.recovery import revision_from_clock
-from kvorum.tools.source.catalog import CREATE, SERVING, CatalogClient, already_exists
+from kvorum.tools.source.catalog import CatalogClient, already_exists
 from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError, with_retries
 from kvorum.tools.source.snapshot_file import SnapshotFile
 
@@ -192,9 +194,9 @@ class Importer(NamedTuple):
         except ReplicationError as error:
             if error.status != errors.KEYSPACE_EXISTS:
                 raise
-        for copy in (await self.target.catalog(self.name)).keyspaces:
-            if copy.entry.id >> 32 == nonce:  # The request has succeeded, and only its response was lost.
-                return copy
+        created = find_created((await self.target.catalog(self.name)).keyspaces, nonce)
+        if created is not None:  # The request has succeeded, and only its response was lost.
+            return created
         raise ReplicationError(f'the new copy of keyspace "{self.name}" was deleted during the restore')
 
     async def _fill_or_delete(

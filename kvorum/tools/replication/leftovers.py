@@ -13,8 +13,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final, NamedTuple
 
+from kvorum.client.copies import SERVING
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
-from kvorum.tools.source.catalog import SERVING, CatalogClient
+from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.etcd import Source
 from kvorum.tools.source.interfaces import ReplicationError, WrongRole
 

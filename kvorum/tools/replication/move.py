@@ -25,6 +25,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
+from kvorum.client.copies import SERVING
 from kvorum.pb.operator_pb2 import Attempt, Catalog, CatalogEntry, Description
 from kvorum.tools.replication import recovery
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
@@ -36,9 +37,10 @@ from kvorum.tools.replication.seed import seed_replica, wait_until_verified
 from kvorum.tools.replication.settings import remove_quota, without_quota
 from kvorum.tools.replication.tombstone import leave_tombstone
 from kvorum.tools.source.batches import SourceCompacted
-from kvorum.tools.source.catalog import SERVING, UNFINISHED, CatalogClient, already_exists
-from kvorum.tools.source.interfaces import Diverged, Fenced, ReplicationError, TransientError, cancel_and_wait
+from kvorum.tools.source.catalog import UNFINISHED, CatalogClient, already_exists
+from kvorum.tools.source.interfaces import Diverged, Fenced, ReplicationError, TransientError
 from kvorum.tools.source.operator_client import state_name
+from kvorum.tools.tasks import cancel_and_wait
 
 
 class Move:

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 from kvorum.tools.replication.claim import Claim
-from kvorum.tools.source.interfaces import cancel_and_wait
+from kvorum.tools.tasks import cancel_and_wait
 
 Write = Callable[[Awaitable[None] | None], Coroutine[Any, Any, None]]
 """A function that performs one write. Like `Claim.write`, it takes the previous write, if that is in flight."""

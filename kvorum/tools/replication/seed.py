@@ -26,14 +26,9 @@ from kvorum.tools.replication.spool import WatchSpool, spooling
 from kvorum.tools.source.batches import SourceCompacted
 from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.etcd import open_source
-from kvorum.tools.source.interfaces import (
-    RETRY_DELAY_S,
-    Connection,
-    ReplicationError,
-    WrongRole,
-    run_with_background,
-)
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Connection, ReplicationError, WrongRole
 from kvorum.tools.source.operator_client import state_name
+from kvorum.tools.tasks import run_with_background
 
 
 @asynccontextmanager

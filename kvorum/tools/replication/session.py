@@ -26,15 +26,9 @@ from kvorum.tools.replication.pipeline import Pipeline, SharedBacklog
 from kvorum.tools.replication.released import copy_released
 from kvorum.tools.replication.spool import WatchSpool
 from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
-from kvorum.tools.source.interfaces import (
-    RETRY_DELAY_S,
-    Host,
-    ReplicationError,
-    TransientError,
-    run_with_background,
-    with_retries,
-)
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, ReplicationError, TransientError, with_retries
 from kvorum.tools.source.operator_client import OperatorClient, auth_version
+from kvorum.tools.tasks import run_with_background
 
 POLL_S: Final = 0.2
 """The interval between polls of the source, and therefore the resolution of the measured lag."""

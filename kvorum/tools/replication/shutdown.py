@@ -22,13 +22,8 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
 from kvorum.tools.source.batches import RawWatchResponse
-from kvorum.tools.source.interfaces import (
-    RETRY_DELAY_S,
-    Connection,
-    ReplicationError,
-    listening_endpoints,
-    run_with_background,
-)
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Connection, ReplicationError, listening_endpoints
+from kvorum.tools.tasks import run_with_background
 
 DRAIN_S: Final = 8.0
 """The wait for a member to which no stream could be opened. etcd drains for 5 s plus two election timeouts."""

@@ -16,7 +16,8 @@ from typing import IO
 
 from kvorum.tools.source.batches import RawWatchResponse
 from kvorum.tools.source.etcd import Source
-from kvorum.tools.source.interfaces import ReplicationError, cancel_and_wait
+from kvorum.tools.source.interfaces import ReplicationError
+from kvorum.tools.tasks import cancel_and_wait
 
 
 class WatchSpool:

@@ -16,11 +16,11 @@ from functools import partial
 from typing import Final
 
 from kvorum import errors
-from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.protocol import keyspaces
 from kvorum.base.protocol.tombstones import is_tombstone
 from kvorum.base.tenancy import tenant_settings
-from kvorum.client.api import Method
-from kvorum.client.keyspace import LIST
+from kvorum.client.copies import PREFERRED, create_method, find_created, list_pages
+from kvorum.client.operator_api import LIST, PROVISION
 from kvorum.pb.operator_pb2 import (
     Catalog,
     CatalogEntry,
@@ -41,14 +41,8 @@ from kvorum.tools.source.interfaces import (
 )
 from kvorum.tools.source.operator_client import OperatorClient
 
-CREATE: Final = Method(methods.OPERATOR_CREATE, CreateRequest, Description)
-PROVISION: Final = Method(methods.OPERATOR_PROVISION, CreateRequest, Description)
-
-SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
-"""The states of the copy that clients are routed to. A frozen copy is the source of an unfinished cutover."""
 UNFINISHED: Final = (CatalogEntry.REPLICA, CatalogEntry.IMPORTING)
 """The states of a copy that has never served clients."""
-_PREFERRED: Final = (*SERVING, CatalogEntry.REPLICA, CatalogEntry.RETIRED, CatalogEntry.IMPORTING)
 
 
 class NameTaken(WrongRole):
@@ -68,7 +62,7 @@ class CatalogClient:
     async def catalog(self, *names: str, tombstones: bool = False) -> Catalog:
         """Returns all copies with these names, or all copies if no name is given; on request with tombstones.
 
-        They are sorted by name. Within a name the *preferred* copy comes first: by the order of states in `_PREFERRED`,
+        They are sorted by name. Within a name the *preferred* copy comes first: by the order of states in `PREFERRED`,
         then by the highest epoch, which counts promotions, and then by the highest revision.
         """
         merged = Catalog()
@@ -80,7 +74,7 @@ class CatalogClient:
         merged.keyspaces.sort(
             key=lambda keyspace: (
                 keyspace.entry.name,
-                _PREFERRED.index(keyspace.entry.state),
+                PREFERRED.index(keyspace.entry.state),
                 -keyspace.entry.epoch,
                 -keyspace.header.revision,
             )
@@ -89,16 +83,13 @@ class CatalogClient:
 
     async def list_pages(self, request: ListRequest, *, retry: bool) -> list[Catalog]:
         """Returns all pages of a list, and modifies `request` to fetch them. `retry` applies to each page."""
-        fetch = partial(self.connection.call, LIST, request)
-        pages: list[Catalog] = []
+
+        async def fetch(request: ListRequest) -> Catalog:
+            call = partial(self.connection.call, LIST, request)
+            return await (with_retries(call) if retry else call())
+
         try:
-            while True:
-                pages.append(await (with_retries(fetch) if retry else fetch()))
-                if not pages[-1].more:
-                    return pages
-                request.after_id = pages[-1].keyspaces[-1].entry.id
-                if not pages[0].partial:  # A list that has started as a complete one must continue as one.
-                    request.changed_since = 0
+            return await list_pages(fetch, request)
         except ReplicationError as error:
             raise explain_unsupported(error) from None
 
@@ -126,12 +117,11 @@ class CatalogClient:
     ) -> Description:
         """Creates a copy exactly once, and returns it. `lineage` is the number that all copies of the keyspace share.
 
-        The request's random nonce becomes the upper half of the copy's ID. A retry that finds the name taken thereby
-        recognizes its own copy. With the same `nonce`, so does another process.
+        A retry recognizes its own copy by the request's random nonce. With the same `nonce`, so does another process.
         """
         nonce = self._host.new_id() >> 32 if nonce is None else nonce
         request = CreateRequest(name=name, nonce=nonce, lineage=lineage, settings=settings, importing=importing)
-        method = PROVISION if tenant_settings.has_tenant_settings(settings) else CREATE
+        method = create_method(settings)
         if settings.revoked_names:
             await OperatorClient(self.connection).enable_revoked_names()
         try:
@@ -143,10 +133,10 @@ class CatalogClient:
                 raise ReplicationError("the cluster has a NOSPACE alarm: free disk space, and disarm it") from None
             if error.status != errors.KEYSPACE_EXISTS:
                 raise explain_unsupported(error) from None
-        for keyspace in (await self.catalog(name, tombstones=True)).keyspaces:
-            if keyspace.entry.id >> 32 == nonce:
-                return keyspace
-        raise already_exists(name)
+        created = find_created((await self.catalog(name, tombstones=True)).keyspaces, nonce)
+        if created is None:
+            raise already_exists(name)
+        return created
 
     async def delete(self, entry: CatalogEntry) -> None:
         """Deletes a copy with all its data. Raises Fenced if its entry has changed since `entry` was read."""

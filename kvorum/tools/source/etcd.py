@@ -23,6 +23,7 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.client import api
+from kvorum.client.operator_api import DESCRIBE
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, DescribeRequest, Description, Users
@@ -32,12 +33,11 @@ from kvorum.tools.source.interfaces import (
     Host,
     ReplicationError,
     TransientError,
-    cancel_and_wait,
-    gather_or_cancel,
     listening_endpoints,
     with_retries,
 )
-from kvorum.tools.source.operator_client import DESCRIBE, OperatorClient
+from kvorum.tools.source.operator_client import OperatorClient
+from kvorum.tools.tasks import cancel_and_wait, gather_or_cancel
 
 RESPONSE_REVISIONS: Final = 1000
 """etcd sends a watcher that is behind at most this many revisions per scan of its history."""

@@ -1,4 +1,4 @@
-"""The errors and interfaces that the replicator and the backup share, and helpers for tasks and retries.
+"""The errors and interfaces that the replicator and the backup share.
 
 Both read a *source* cluster: the replicator into a *replica*, a copy of a keyspace that rejects clients, and the backup
 into an object store. They reach clusters only through `Connection`, and their process only through `Host`, so that
@@ -10,9 +10,9 @@ data.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
 
@@ -21,6 +21,7 @@ from kvorum.client.interfaces import Timeout
 from kvorum.errors import Status
 from kvorum.pb.operator_pb2 import Attempt, Users
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
+from kvorum.tools.tasks import gather_or_cancel
 
 if TYPE_CHECKING:
     from kvorum.tools.source.snapshot_file import SnapshotFile
@@ -107,36 +108,6 @@ class Host(NamedTuple):
     new_id: Callable[[], int]
     """Returns a random positive 63-bit number."""
     log: Callable[[str], None]
-
-
-async def cancel_and_wait(tasks: Iterable[asyncio.Future[Any]]) -> None:
-    tasks = list(tasks)
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-
-
-async def gather_or_cancel[T](*steps: Awaitable[T]) -> list[T]:
-    """Runs steps concurrently. The first error cancels the others and, unlike in a TaskGroup, is raised unwrapped."""
-    tasks = [asyncio.ensure_future(step) for step in steps]
-    try:
-        return await asyncio.gather(*tasks)
-    finally:
-        await cancel_and_wait(tasks)
-
-
-async def run_with_background[T](main: Coroutine[Any, Any, T], *background: Coroutine[Any, Any, Any]) -> T:
-    """Returns the result of `main`, and runs the `background` loops meanwhile.
-
-    Whichever task finishes first, normally `main`, supplies the result or the error, and the others are cancelled.
-    """
-    tasks = [asyncio.create_task(step) for step in (main, *background)]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        result: T = next(task for task in tasks if task.done()).result()
-        return result
-    finally:
-        await cancel_and_wait(tasks)
 
 
 async def listening_endpoints(connection: Connection, endpoints: Sequence[str]) -> list[str]:

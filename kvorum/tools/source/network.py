@@ -22,22 +22,22 @@ from google.protobuf.message import Message
 from kvorum import errors
 from kvorum.base.etcd_files import checksum
 from kvorum.base.protocol.keyspaces import ANY_EPOCH, path_prefix
-from kvorum.base.protocol.methods import OPERATOR_SNAPSHOT
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.base.wire.client import RpcError
 from kvorum.base.wire.staggered import connect_any
-from kvorum.client import api
+from kvorum.client import api, operator_api
 from kvorum.client.core import Core
 from kvorum.client.exceptions import NOT_APPLIED, TOKEN_REJECTED, AuthError, EtcdError, error_from_status
 from kvorum.client.interfaces import Timeout
 from kvorum.client.settings import TLS, Settings
 from kvorum.errors import Code, Status
 from kvorum.pb.operator_pb2 import ReplicateRequest, Users
-from kvorum.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse, WatchCreateRequest, WatchRequest
+from kvorum.pb.rpc_pb2 import SnapshotRequest, WatchCreateRequest, WatchRequest
 from kvorum.tools.scrape import http_context, read_metrics
-from kvorum.tools.source.interfaces import ReplicationError, TransientError, WrongRole, gather_or_cancel
+from kvorum.tools.source.interfaces import ReplicationError, TransientError, WrongRole
 from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors
 from kvorum.tools.source.splitting import WatchSplitter
+from kvorum.tools.tasks import gather_or_cancel
 from kvorum.tools.v2_client import client as v2
 from kvorum.tools.v2_client.responses import V2Error
 
@@ -57,7 +57,7 @@ class ClusterConnection:
     def __init__(self, role: str, timeout: float | None, token: str | None = None, **settings: Any) -> None:
         """`role` names the cluster in errors. The other arguments are those of `AsyncClient`."""
         self._role = role
-        self._prefix = ""
+        self._keyspace_id: int | None = None
         client_settings = Settings(timeout_s=timeout, token=token, **settings)
         self._core = Core(client_settings)
         self._upload_order = asyncio.Lock()
@@ -69,7 +69,7 @@ class ClusterConnection:
 
     def in_keyspace(self, keyspace_id: int) -> ClusterConnection:
         scoped = copy(self)
-        scoped._prefix = path_prefix(keyspace_id, ANY_EPOCH)
+        scoped._keyspace_id = keyspace_id
         return scoped
 
     async def aclose(self) -> None:
@@ -83,7 +83,8 @@ class ClusterConnection:
         It bypasses the client's own failover, which would treat a replica or a frozen cluster as broken.
         """
         core = self._core
-        method = api.Method(self._prefix + method.path, method.request, method.reply)
+        if self._keyspace_id is not None:
+            method = operator_api.in_keyspace(method, self._keyspace_id)
         attempts_left = 1 if endpoint else len(self.endpoints)
         while True:
             address = endpoint or core.current_endpoint
@@ -114,7 +115,7 @@ class ClusterConnection:
             return ReplicationError(f"{text}: replication requires a user with the root role", status)
         if status == errors.NO_KEYSPACE:
             return WrongRole(f"{self._role} {address}: the keyspace was deleted", status)
-        if status == errors.NO_SPACE and self._prefix:
+        if status == errors.NO_SPACE and self._keyspace_id is not None:
             return ReplicationError(f"{text}: the keyspace's quota is too small, or a member's disk is full", status)
         if status == errors.NO_SPACE:
             return ReplicationError(f"{text}: raise its quota (--quota-backend-bytes) and disarm the alarm", status)
@@ -129,12 +130,14 @@ class ClusterConnection:
         self, path: str, request: WatchCreateRequest, *, endpoint: str | None = None
     ) -> AsyncGenerator[bytes]:
         core = self._core
+        if self._keyspace_id is not None:
+            path = path_prefix(self._keyspace_id, ANY_EPOCH) + path
         try:
             if endpoint is None:
-                stream = await core.stream(self._prefix + path)
+                stream = await core.stream(path)
             else:
                 await core.log_in(core.timeout_s)
-                stream = core.channel(endpoint).stream(self._prefix + path, {"token": core.token} if core.token else {})
+                stream = core.channel(endpoint).stream(path, {"token": core.token} if core.token else {})
         except EtcdError as error:
             raise self._classify_error(error, core.current_endpoint) from None
         stream.set_reader(WatchSplitter())
@@ -152,8 +155,9 @@ class ClusterConnection:
     @asynccontextmanager
     async def snapshot(self) -> AsyncIterator[SnapshotFile]:
         """Downloads and verifies a snapshot. It holds every key, so it goes to a temporary file that has no name."""
-        path = self._prefix + OPERATOR_SNAPSHOT if self._prefix else api.SNAPSHOT.path
-        method = api.StreamingMethod(path, SnapshotRequest, SnapshotResponse)
+        method = api.SNAPSHOT
+        if self._keyspace_id is not None:
+            method = operator_api.in_keyspace(operator_api.SNAPSHOT, self._keyspace_id)
         with snapshot_errors(f"the snapshot in {tempfile.gettempdir()}"), tempfile.TemporaryFile() as file:
             try:
                 async for reply in self._core.replies(method, SnapshotRequest()):

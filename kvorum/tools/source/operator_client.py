@@ -20,9 +20,20 @@ from typing import Any, Final, Literal
 from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.released_names import PAGE_NAMES, ReleasedList, read_released
-from kvorum.base.tenancy.tenant_settings import UNSUPPORTED, has_tenant_settings
+from kvorum.base.tenancy.tenant_settings import UNSUPPORTED
 from kvorum.client.api import Method
-from kvorum.client.keyspace import LIST
+from kvorum.client.copies import change_method
+from kvorum.client.operator_api import (
+    CONFIGURE,
+    DESCRIBE,
+    EDIT_REVOCATIONS,
+    ENABLE_IDENTITIES,
+    ENABLE_NAMES,
+    HASH_KV,
+    LIST,
+    REPLICATE,
+    UPDATE_CLUSTER,
+)
 from kvorum.pb.operator_pb2 import (
     Attempt,
     CatalogEntry,
@@ -34,7 +45,6 @@ from kvorum.pb.operator_pb2 import (
     EditRevocationsRequest,
     EnableIdentitiesRequest,
     EnableRevokedNamesRequest,
-    IdentitiesResponse,
     ReleasedName,
     ReplicateRequest,
     UpdateClusterRequest,
@@ -43,16 +53,6 @@ from kvorum.pb.operator_pb2 import (
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvorum.tools.source.batches import RawWatchResponse, watch_all
 from kvorum.tools.source.interfaces import Connection, Fenced, Host, ReplicationError, TransientError, with_retries
-
-DESCRIBE: Final = Method(methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
-CHANGE: Final = Method(methods.OPERATOR_CHANGE, ChangeRequest, Description)
-ENABLE_IDENTITIES: Final = Method(methods.OPERATOR_ENABLE_IDENTITIES, EnableIdentitiesRequest, IdentitiesResponse)
-EDIT_REVOCATIONS: Final = Method(methods.OPERATOR_EDIT_REVOCATIONS, EditRevocationsRequest, IdentitiesResponse)
-ENABLE_NAMES: Final = Method(methods.OPERATOR_ENABLE_REVOKED_NAMES, EnableRevokedNamesRequest, IdentitiesResponse)
-CONFIGURE: Final = Method(methods.OPERATOR_CONFIGURE, ChangeRequest, Description)
-REPLICATE: Final = Method(methods.OPERATOR_REPLICATE, ReplicateRequest, Description)
-UPDATE_CLUSTER: Final = Method(methods.OPERATOR_UPDATE_CLUSTER, UpdateClusterRequest, Description)
-HASH_KV: Final = Method(methods.OPERATOR_HASH_KV, HashKVRequest, HashKVResponse)
 
 QUEUE_TIMEOUT_S: Final = 120.0
 """This timeout replaces the command's for a description that is known to wait behind a keyspace's queued writes."""
@@ -135,7 +135,7 @@ class OperatorClient:
         return whether that shows the result of this change.
         """
         request = ChangeRequest(action=action, id=entry.id, version=entry.version, **fields)
-        method = CONFIGURE if has_tenant_settings(request.settings) else CHANGE
+        method = change_method(request.settings)
         if request.settings.revoked_names and not entry.settings.revoked_names:
             await self.enable_revoked_names()
         try:

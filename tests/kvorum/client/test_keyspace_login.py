@@ -6,8 +6,8 @@ import pytest
 
 from kvorum import Client, EtcdError
 from kvorum.client.keyspace import KeyspaceCore
+from kvorum.client.operator_api import CREATE
 from kvorum.pb.operator_pb2 import CreateRequest
-from kvorum.tools.source.catalog import CREATE
 from tests.servers import start_kvorum
 from tests.waiting import DEADLINE_S
 

@@ -8,13 +8,12 @@ import pytest
 
 from kvorum import Client, EtcdError
 from kvorum.base.protocol.bumps import clock_revision
-from kvorum.ctl.subcommands.cluster.restore import RESTORE, UPLOAD
+from kvorum.client.operator_api import DESCRIBE, RESTORE, UPLOAD
 from kvorum.node.datadir import STAGING
 from kvorum.node.identity import MemberIdentity
 from kvorum.node.join.files import JoinFiles
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest, UploadRequest
 from kvorum.pb.operator_pb2 import DescribeRequest
-from kvorum.tools.source.operator_client import DESCRIBE
 from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.tools.backup.live import following, wait_for_revision
 from tests.kvorum.utl.commands import fill, hash_kv, save, token, write_with_users

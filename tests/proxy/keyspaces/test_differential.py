@@ -6,8 +6,8 @@ import json
 import pytest
 
 from kvorum import Client
+from kvorum.client.operator_api import CREATE
 from kvorum.pb.operator_pb2 import CreateRequest
-from kvorum.tools.source.catalog import CREATE
 from loadtest.harness.secure_cluster import PASSWORD, running_secure_cluster
 from tests.differential.routes import MODULES
 from tests.proxy.differential_runs import expect_success, start_pytest

@@ -17,7 +17,7 @@ from kvorum import EtcdError, errors
 from kvorum.base.cli.daemon import run
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.keyspaces import ANY_EPOCH, OPERATOR_TOKEN, path_prefix
-from kvorum.client.keyspace import LIST
+from kvorum.client.operator_api import LIST, PROVISION
 from kvorum.embed.ports import Port
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
@@ -25,7 +25,6 @@ from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest, ListRequest, ShareRequest
 from kvorum.proxy.server.command import ROOT
 from kvorum.proxy.tenants.tenants import RELEASED
-from kvorum.tools.source.catalog import PROVISION
 from loadtest.harness.deployment import running_deployment
 from loadtest.harness.launcher import server_environment, wait_until
 from loadtest.harness.secure_cluster import PASSWORD

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.base.protocol import methods
 from kvorum.client.api import TXN
-from kvorum.client.keyspace import LIST
+from kvorum.client.operator_api import LIST
 from kvorum.node.front.keyspaces.operators import RECHECK_INTERVAL_S
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import ListRequest

@@ -9,9 +9,9 @@ from urllib.request import urlopen
 import pytest
 
 from kvorum import Client, errors
+from kvorum.client.operator_api import PROVISION
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.pb.rpc_pb2 import AuthenticateRequest, RangeRequest, WatchCreateRequest, WatchRequest
-from kvorum.tools.source.catalog import PROVISION
 from tests.calls import OK, Api
 from tests.servers import start_kvorum, start_proxy
 from tests.waiting import DEADLINE_S, wait_for

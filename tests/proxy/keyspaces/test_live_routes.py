@@ -14,10 +14,9 @@ import grpc
 import pytest
 
 from kvorum import Client, EtcdError, NoSpace
-from kvorum.base.protocol.keyspaces import path_prefix
 from kvorum.base.protocol.methods import WATCH
 from kvorum.client import api
-from kvorum.ctl.long_jobs import USAGE
+from kvorum.client.operator_api import CHANGE, CREATE, USAGE, in_keyspace
 from kvorum.embed.ports import Port
 from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import ChangeRequest, CreateRequest
@@ -32,8 +31,6 @@ from kvorum.pb.rpc_pb2 import (
 )
 from kvorum.pb.usage_pb2 import UsageRequest
 from kvorum.proxy.keyspaces.dispatch import CONFIRM_S
-from kvorum.tools.source.catalog import CREATE
-from kvorum.tools.source.operator_client import CHANGE
 from loadtest.harness.deployment import running_deployment, tenant
 from loadtest.harness.launcher import etcd_tool, wait_until
 from loadtest.harness.replicas import connection_flags, root_client, tool_path
@@ -316,7 +313,7 @@ def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(deployment, pro
             entry = root.call(CREATE, CreateRequest(name=name, nonce=number, lineage=number)).entry
             db = stack.enter_context(deployment.client(proxy, name))
             db.put("k", "v")
-            change = api.Method(path_prefix(entry.id, 0) + CHANGE.path, CHANGE.request, CHANGE.reply)
+            change = in_keyspace(CHANGE, entry.id)
             request = ChangeRequest(action="FREEZE", id=entry.id, version=entry.version, attempt={"id": 1})
             root.call(change, request)
             request.action, request.version = ChangeRequest.THAW, entry.version + 1

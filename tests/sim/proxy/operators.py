@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from types import SimpleNamespace
 
-from kvorum.ctl.admin.revocations import REVOKE
+from kvorum.client.operator_api import REVOKE
 from kvorum.pb.operator_pb2 import ChangeRequest, RevokeRequest, Settings
 from kvorum.tools.replication.importing import Importer
 from kvorum.tools.replication.move import Move

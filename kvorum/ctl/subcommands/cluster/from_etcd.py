@@ -11,15 +11,16 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
+from kvorum.client.operator_api import DESCRIBE, RESTORE
 from kvorum.ctl.context import OperatorContext, log, operator_command
 from kvorum.ctl.session import create_client
-from kvorum.ctl.subcommands.cluster.restore import POLL_S, RESTORE, ClusterRuns, WaitingMembers, wait_for_members
+from kvorum.ctl.subcommands.cluster.restore import POLL_S, ClusterRuns, WaitingMembers, wait_for_members
 from kvorum.errors import Code
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest
 from kvorum.pb.operator_pb2 import DescribeRequest, RestoreRecord
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.tools.source.interfaces import ReplicationError
-from kvorum.tools.source.operator_client import DESCRIBE, OperatorClient
+from kvorum.tools.source.operator_client import OperatorClient
 
 SOURCE_ID: Final = b"etcd"
 INSTALL_FIRST: Final = "Run `kvorum install member --from-etcd` on each of etcd's machines first."

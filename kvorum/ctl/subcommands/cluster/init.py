@@ -6,8 +6,7 @@ from typing import Final
 
 from kvorum import EtcdError
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
-from kvorum.base.protocol.methods import JOIN_INIT
-from kvorum.client import api
+from kvorum.client.operator_api import INIT
 from kvorum.ctl.session import Session, to_command_error
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.flags import RESTORE_FLAGS
@@ -15,8 +14,6 @@ from kvorum.ctl.tls_hints import tls_hint
 from kvorum.errors import Code
 from kvorum.pb.join_pb2 import InitRequest, InitResponse
 from kvorum.pb.rpc_pb2 import MemberListRequest
-
-INIT: Final = api.Method(JOIN_INIT, InitRequest, InitResponse)
 
 RETRY_S: Final = 0.2
 MIN_TIMEOUT_S: Final = 15.0

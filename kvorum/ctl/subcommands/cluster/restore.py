@@ -17,10 +17,10 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
 from kvorum.base.protocol.bumps import DEFAULT_BUMP, WRONG_CLOCK, clock_revision
-from kvorum.base.protocol.methods import JOIN_RESTORE, JOIN_UPLOAD
 from kvorum.base.protocol.restored import as_restored, awaiting_promotion
 from kvorum.base.times import format_time
 from kvorum.client import api
+from kvorum.client.operator_api import RESTORE, UPLOAD
 from kvorum.ctl.context import OperatorContext, log, operator_command
 from kvorum.ctl.session import create_client
 from kvorum.ctl.subcommands.cluster.init import MIN_TIMEOUT_S, TEMPORARY
@@ -41,9 +41,6 @@ from kvorum.tools.replication.standby import results
 from kvorum.tools.replication.standby.switch import CONCURRENCY, Inventory
 from kvorum.tools.source.interfaces import TransientError
 from kvorum.tools.source.operator_client import OperatorClient
-
-RESTORE: Final = api.Method(JOIN_RESTORE, RestoreRequest, RestoreResponse)
-UPLOAD: Final = api.Method(JOIN_UPLOAD, UploadRequest, RestoreResponse)
 
 CHUNK_BYTES: Final = 1 << 20
 CALL_TIMEOUT_S: Final = 120.0

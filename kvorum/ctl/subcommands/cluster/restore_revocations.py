@@ -11,8 +11,8 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol.identities import EXPIRY_MARGIN_S
 from kvorum.base.quoting import quoted
 from kvorum.base.tenancy.tenant_settings import settings_error
+from kvorum.client.operator_api import REVOKE
 from kvorum.ctl.admin.keyspace_settings import edit_settings
-from kvorum.ctl.admin.revocations import REVOKE
 from kvorum.ctl.context import OperatorContext
 from kvorum.pb.operator_pb2 import (
     CatalogEntry,

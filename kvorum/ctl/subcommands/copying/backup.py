@@ -24,6 +24,7 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape
 from kvorum.base.times import format_time
+from kvorum.client.operator_api import FORGET_BACKUP
 from kvorum.ctl.admin.backups import (
     DEFAULT_KEYSPACE,
     log_warnings,
@@ -56,11 +57,11 @@ from kvorum.tools.backup.interfaces import BackupError, StoreUnavailable, WrongB
 from kvorum.tools.backup.layout import keyspace_label
 from kvorum.tools.backup.observer import LIST_LEASES_S
 from kvorum.tools.backup.reader import Backup, Omission, Target
-from kvorum.tools.backup.report import FORGET_BACKUP
 from kvorum.tools.backup.verify import verify as verify_backup
 from kvorum.tools.backup.writer import TakeoverRule
-from kvorum.tools.source.interfaces import Connection, ReplicationError, run_with_background
+from kvorum.tools.source.interfaces import Connection, ReplicationError
 from kvorum.tools.source.network import ClusterConnection
+from kvorum.tools.tasks import run_with_background
 
 GRACE_MS: Final = 3_600_000
 """The time that an operator has to correct a mistyped --retention."""

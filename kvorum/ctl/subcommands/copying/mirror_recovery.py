@@ -1,20 +1,16 @@
 """Reads the recoveries of a mirror's source, by which a mirror that has missed nothing can continue."""
 
 from collections.abc import Sequence
-from typing import Final
 
 from kvorum import AsyncClient, EtcdError
-from kvorum.base.protocol import methods
-from kvorum.client import api
+from kvorum.client.operator_api import DESCRIBE
 from kvorum.pb.operator_pb2 import DescribeRequest, Description, RevisionBump
-
-_DESCRIBE: Final = api.Method(methods.OPERATOR_DESCRIBE, DescribeRequest, Description)
 
 
 async def read_bumps(source: AsyncClient) -> Sequence[RevisionBump]:
     """Returns the recoveries with --force-new-cluster that the source reports, oldest first."""
     try:
-        description: Description = await source.call(_DESCRIBE, DescribeRequest())
+        description: Description = await source.call(DESCRIBE, DescribeRequest())
     except EtcdError:  # etcd, a proxy, or a user without the permission: the mirror then compares the keys
         return ()
     return [bump for bump in description.origin.bumps if bump.from_revision < bump.to_revision]

@@ -39,15 +39,9 @@ from kvorum.tools.replication.seed import follow_named
 from kvorum.tools.replication.standby.follow import ClusterFollower
 from kvorum.tools.replication.standby.switch import with_shared_progress
 from kvorum.tools.source.etcd import open_source
-from kvorum.tools.source.interfaces import (
-    RETRY_DELAY_S,
-    Host,
-    ReplicationError,
-    TransientError,
-    WrongRole,
-    run_with_background,
-)
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, ReplicationError, TransientError, WrongRole
 from kvorum.tools.source.operator_client import OperatorClient, state_name
+from kvorum.tools.tasks import run_with_background
 
 
 @operator_command

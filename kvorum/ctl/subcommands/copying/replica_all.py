@@ -27,8 +27,9 @@ from kvorum.tools.replication.standby.keyspace import Activity
 from kvorum.tools.replication.standby.results import DEFAULT, Result
 from kvorum.tools.replication.standby.switch import Inventory
 from kvorum.tools.source.catalog import CatalogClient
-from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, TransientError, run_with_background
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, TransientError
 from kvorum.tools.source.operator_client import OperatorClient
+from kvorum.tools.tasks import run_with_background
 
 _CONFLICTING: Final = ("source-keyspace", "stop-source", "keep-leases", *(flag.name for flag in SETTINGS))
 

@@ -19,8 +19,9 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES, folder_of
 from kvorum.client import api
+from kvorum.client.operator_api import USAGE
 from kvorum.ctl.admin.as_operator import operator_method
-from kvorum.ctl.long_jobs import OUTAGE_S, USAGE, call, read_range
+from kvorum.ctl.long_jobs import OUTAGE_S, call, read_range
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
 from kvorum.ctl.subcommands.data.tree import display_name
 from kvorum.errors import USER_EMPTY, Code

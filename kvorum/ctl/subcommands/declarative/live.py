@@ -10,10 +10,19 @@ from typing import Any, Final, assert_never
 from google.protobuf.message import Message
 
 from kvorum import AsyncClient, EtcdError, errors
-from kvorum.base.protocol import methods
 from kvorum.client import api
 from kvorum.client.calls.auth import Access
 from kvorum.client.calls.catalog import settings_from_proto, with_changes
+from kvorum.client.operator_api import (
+    ADD_PATTERN,
+    ADD_WITH_ROLES,
+    DESCRIBE,
+    GRANT_PER_USER,
+    REVOKE_PER_USER,
+    ROLE_GET,
+    USAGE,
+    USER_GET,
+)
 from kvorum.client.values import Keyspace, KeyspaceSettings
 from kvorum.ctl import long_jobs
 from kvorum.ctl.admin.accounts import Scope, User, permissions_of
@@ -25,23 +34,12 @@ from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.operator_pb2 import ClusterSettings, DescribeRequest, Description, Settings
 from kvorum.pb.usage_pb2 import UsageRequest
-from kvorum.tools.source.interfaces import gather_or_cancel
-from kvorum.tools.source.operator_client import DESCRIBE, state_name
+from kvorum.tools.source.operator_client import state_name
+from kvorum.tools.tasks import gather_or_cancel
 
 IN_FLIGHT: Final = 16
 """A member hashes that many passwords well within the default timeout."""
 
-
-_USER_GET: Final = api.Method(api.USER_GET.path, rpc.AuthUserGetRequest, identity.UserGetResponse)
-_ROLE_GET: Final = api.Method(api.ROLE_GET.path, rpc.AuthRoleGetRequest, identity.RoleGetResponse)
-_ADD_PATTERN: Final = api.Method(methods.USER_ADD_PATTERN, identity.AddPatternRequest, rpc.AuthUserAddResponse)
-_ADD_WITH_ROLES: Final = api.Method(methods.USER_ADD_WITH_ROLES, identity.AddWithRolesRequest, rpc.AuthUserAddResponse)
-_GRANT_PER_USER: Final = api.Method(
-    methods.ROLE_GRANT_PER_USER, identity.GrantPerUserRequest, rpc.AuthRoleGrantPermissionResponse
-)
-_REVOKE_PER_USER: Final = api.Method(
-    methods.ROLE_REVOKE_PER_USER, identity.RevokePerUserRequest, rpc.AuthRoleRevokePermissionResponse
-)
 
 _ALREADY_DONE: Final[dict[type, errors.Status]] = {
     model.AddRole: errors.ROLE_ALREADY_EXIST,
@@ -84,7 +82,7 @@ class LiveCluster:
         """`default` is the result of `describe`. Raises EtcdError."""
         if default is not None:
             return _member_state(default, await _with_retries(self._client.keyspaces))
-        is_kvorum = await self._call_if_served(long_jobs.USAGE, UsageRequest(key=b"\0")) is not None
+        is_kvorum = await self._call_if_served(USAGE, UsageRequest(key=b"\0")) is not None
         user_names = (await self._call(api.USER_LIST, rpc.AuthUserListRequest())).users
         role_names = (await self._call(api.ROLE_LIST, rpc.AuthRoleListRequest())).roles
         users = [user async for user in long_jobs.map_concurrently(self._read_user, user_names)]
@@ -97,11 +95,11 @@ class LiveCluster:
         )
 
     async def _read_user(self, name: str) -> User:
-        user = await self._call(_USER_GET, rpc.AuthUserGetRequest(name=name))
+        user = await self._call(USER_GET, rpc.AuthUserGetRequest(name=name))
         return User(frozenset(user.roles), user.is_pattern)
 
     async def _read_role(self, name: str) -> identity.RoleGetResponse:
-        return await self._call(_ROLE_GET, rpc.AuthRoleGetRequest(role=name))
+        return await self._call(ROLE_GET, rpc.AuthRoleGetRequest(role=name))
 
     async def _call[Q: Message, R: Message](self, method: api.Method[Q, R], request: Q) -> R:
         return await long_jobs.call(self._client, method, request)
@@ -168,7 +166,7 @@ class LiveCluster:
         if step.roles and await self._add_with_roles(step, password):
             return
         if step.is_pattern:
-            await self._client.call(_ADD_PATTERN, identity.AddPatternRequest(name=step.user))
+            await self._client.call(ADD_PATTERN, identity.AddPatternRequest(name=step.user))
         else:
             await self._client.add_user(step.user, password)
         if step.roles:
@@ -184,7 +182,7 @@ class LiveCluster:
             roles=sorted(step.roles),
         )
         try:
-            await self._client.call(_ADD_WITH_ROLES, request)
+            await self._client.call(ADD_WITH_ROLES, request)
         except EtcdError as error:
             if error.code == Code.UNIMPLEMENTED or "requires an upgrade" in error.message:
                 return False
@@ -214,11 +212,11 @@ class LiveCluster:
 
     async def _grant(self, role: str, scope: Scope, access: Access) -> None:
         permission = Permission(permType=access.upper(), key=scope.key, range_end=scope.range_end)
-        method: api.Method[Any, Any] = _GRANT_PER_USER if scope.per_user else api.ROLE_GRANT_PERMISSION
+        method: api.Method[Any, Any] = GRANT_PER_USER if scope.per_user else api.ROLE_GRANT_PERMISSION
         await self._client.call(method, method.request(name=role, perm=permission))
 
     async def _revoke(self, role: str, scope: Scope) -> None:
-        method: api.Method[Any, Any] = _REVOKE_PER_USER if scope.per_user else api.ROLE_REVOKE_PERMISSION
+        method: api.Method[Any, Any] = REVOKE_PER_USER if scope.per_user else api.ROLE_REVOKE_PERMISSION
         await self._client.call(method, method.request(role=role, key=scope.key, range_end=scope.range_end))
 
 

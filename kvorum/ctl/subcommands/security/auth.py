@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from kvorum import EtcdError
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
-from kvorum.base.protocol import methods
 from kvorum.base.protocol.identities import pattern_error, template_error
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.quoting import quoted
 from kvorum.client import api
+from kvorum.client.operator_api import ADD_PATTERN, GRANT_PER_USER, REVOKE_PER_USER
 from kvorum.ctl.session import Session, argument_bytes
 from kvorum.ctl.text.printers import fields_header, format_bool
 from kvorum.ctl.text.stdin import prompt_password, read_line
@@ -35,15 +35,12 @@ from kvorum.pb.rpc_pb2 import (
     AuthRoleGetRequest,
     AuthRoleGetResponse,
     AuthRoleGrantPermissionRequest,
-    AuthRoleGrantPermissionResponse,
     AuthRoleListRequest,
     AuthRoleListResponse,
     AuthRoleRevokePermissionRequest,
-    AuthRoleRevokePermissionResponse,
     AuthStatusRequest,
     AuthStatusResponse,
     AuthUserAddRequest,
-    AuthUserAddResponse,
     AuthUserChangePasswordRequest,
     AuthUserDeleteRequest,
     AuthUserGetRequest,
@@ -58,11 +55,7 @@ _KINDS: Final = {"read": Permission.READ, "write": Permission.WRITE, "readwrite"
 
 
 _IDENTITY_METHODS: Final[dict[type, Any]] = {
-    AddPatternRequest: api.Method(methods.USER_ADD_PATTERN, AddPatternRequest, AuthUserAddResponse),
-    GrantPerUserRequest: api.Method(methods.ROLE_GRANT_PER_USER, GrantPerUserRequest, AuthRoleGrantPermissionResponse),
-    RevokePerUserRequest: api.Method(
-        methods.ROLE_REVOKE_PER_USER, RevokePerUserRequest, AuthRoleRevokePermissionResponse
-    ),
+    method.request: method for method in (ADD_PATTERN, GRANT_PER_USER, REVOKE_PER_USER)
 }
 
 

@@ -13,10 +13,11 @@ from kvorum.base.escapes import escape
 from kvorum.base.protocol.identities import EXPIRY_MARGIN_S, MAX_REVOKED, TenantMark
 from kvorum.base.quoting import quoted
 from kvorum.base.tenancy.tenant_settings import revoked_names_error, settings_error
-from kvorum.client.keyspace import LIST
+from kvorum.client.copies import SERVING
+from kvorum.client.operator_api import LIST, REVOKE
 from kvorum.ctl.admin.keyspace_settings import edit_settings
 from kvorum.ctl.admin.proxies import running_proxies
-from kvorum.ctl.admin.revocations import NOT_ACTIVE_HINT, REVOKE, edit_revocations, read_identities, selected_keyspace
+from kvorum.ctl.admin.revocations import NOT_ACTIVE_HINT, edit_revocations, read_identities, selected_keyspace
 from kvorum.ctl.certificate_files import read_client_certificate
 from kvorum.ctl.context import OperatorContext, operator_command
 from kvorum.ctl.session import Session
@@ -35,8 +36,6 @@ from kvorum.pb.operator_pb2 import (
 from kvorum.server.status.ages import format_time_left
 
 HEADINGS: Final = ("name", "keyspace", "serial number", "expires")
-
-SERVING: Final = (CatalogEntry.ACTIVE, CatalogEntry.FROZEN)
 
 
 def revoke(invocation: Invocation) -> None:

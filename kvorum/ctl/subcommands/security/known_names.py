@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kvorum import AsyncClient, EtcdError
 from kvorum.base.quoting import quoted
 from kvorum.client import api
-from kvorum.ctl.admin.survey import LIST_CLIENTS
+from kvorum.client.operator_api import LIST_CLIENTS
 from kvorum.ctl.context import OperatorContext
 from kvorum.ctl.session import as_command_errors, create_client
 from kvorum.ctl.slips import MAX_LISTED

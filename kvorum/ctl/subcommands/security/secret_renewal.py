@@ -21,11 +21,12 @@ from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.base.protocol.identities import BACKDATE_S, CA_FILE, TENANT_CA_FILE, TenantMark, proxy_mark
 from kvorum.base.protocol.rotation import secret_ca_id, version_of
 from kvorum.base.wire.tls.guard import certificate_digest
-from kvorum.client.keyspace import LIST
+from kvorum.client.copies import SERVING
+from kvorum.client.operator_api import LIST
 from kvorum.ctl.session import Session
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.security import secret as files
-from kvorum.ctl.subcommands.security.certificates import SERVING, catalog_pages
+from kvorum.ctl.subcommands.security.certificates import catalog_pages
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
 
 

@@ -17,6 +17,7 @@ from kvorum.base.durations import format_duration
 from kvorum.base.etcd_files import checksum
 from kvorum.base.protocol.tombstones import bare_tombstone, is_tombstone
 from kvorum.base.quoting import quoted
+from kvorum.client.copies import SERVING
 from kvorum.ctl.admin.command_line import command_line
 from kvorum.ctl.admin.imports import new_importer
 from kvorum.ctl.admin.keyspace_settings import edit_settings, require_unfrozen
@@ -36,7 +37,7 @@ from kvorum.tools.replication.move import Move
 from kvorum.tools.replication.standby.plan import has_moved_away
 from kvorum.tools.replication.standby.switch import with_shared_progress
 from kvorum.tools.replication.tombstone import leave_tombstone
-from kvorum.tools.source.catalog import SERVING, CatalogClient, NameTaken
+from kvorum.tools.source.catalog import CatalogClient, NameTaken
 from kvorum.tools.source.interfaces import KeyspacesUnsupported, ReplicationError, TransientError
 from kvorum.tools.source.operator_client import state_name
 from kvorum.tools.source.snapshot_file import SnapshotFile, snapshot_errors

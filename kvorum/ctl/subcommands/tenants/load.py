@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from asyncio import gather, sleep
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from kvorum import AsyncClient, EtcdError
-from kvorum.client.keyspace import LIST
+from kvorum.client.copies import list_pages
+from kvorum.client.operator_api import LIST
 from kvorum.client.values import Member
 from kvorum.ctl.admin.survey import DEFAULT_TIMEOUT_S, MAX_URLS
 from kvorum.ctl.context import OperatorContext
@@ -53,9 +55,7 @@ async def _sample(
 
 
 async def _read_catalog(client: AsyncClient, url: str) -> Catalog:
-    catalog: Catalog = await client.call(LIST, ListRequest(usage=True), endpoint=url)
-    while catalog.more:
-        request = ListRequest(usage=True, after_id=catalog.keyspaces[-1].entry.id)
-        catalog.more = False
-        catalog.MergeFrom(await client.call(LIST, request, endpoint=url))
+    catalog = Catalog()
+    for page in await list_pages(partial(client.call, LIST, endpoint=url), ListRequest(usage=True)):
+        catalog.MergeFrom(page)
     return catalog

@@ -20,6 +20,7 @@ from math import inf
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
+from kvorum.client.copies import SERVING
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
 from kvorum.tools.replication.checks import require_source
 from kvorum.tools.replication.claim import FOLLOW_ALL, TAKEOVER_S, already_running, replicator_name
@@ -29,17 +30,11 @@ from kvorum.tools.replication.standby.keyspace import BACKOFF_MAX_S, Activity, K
 from kvorum.tools.replication.standby.reports import Reporter
 from kvorum.tools.replication.standby.results import DEFAULT
 from kvorum.tools.replication.tombstone import is_tombstone_for, leave_tombstone
-from kvorum.tools.source.catalog import SERVING, CatalogClient
-from kvorum.tools.source.interfaces import (
-    Host,
-    ReplicationError,
-    WrongRole,
-    cancel_and_wait,
-    run_with_background,
-    with_retries,
-)
+from kvorum.tools.source.catalog import CatalogClient
+from kvorum.tools.source.interfaces import Host, ReplicationError, WrongRole, with_retries
 from kvorum.tools.source.operator_client import OperatorClient, state_name
 from kvorum.tools.source.view import CatalogView, require_two_clusters
+from kvorum.tools.tasks import cancel_and_wait, run_with_background
 
 SOURCE_POLL_S: Final = 0.25
 TARGET_POLL_S: Final = 0.4

@@ -23,9 +23,10 @@ from collections.abc import Collection, Mapping, Sequence
 from enum import Enum, auto
 from typing import Final, NamedTuple, assert_never
 
+from kvorum.client.copies import SERVING
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description, Progress
 from kvorum.tools.source.batches import SourceCompacted
-from kvorum.tools.source.catalog import SERVING, UNFINISHED
+from kvorum.tools.source.catalog import UNFINISHED
 from kvorum.tools.source.interfaces import IN_PROGRESS
 
 LOST: Final = "the source lacks this keyspace, and may have been restored from a backup or replaced"

@@ -19,11 +19,12 @@ from math import inf
 from typing import Final, NoReturn
 
 from kvorum.base.protocol.shared_reports import is_shared
+from kvorum.client.copies import SERVING
 from kvorum.pb.operator_pb2 import CatalogEntry, Changes, Description, Progress, ReplicateRequest
 from kvorum.tools.replication.claim import HEARTBEAT_S, Claim
-from kvorum.tools.source.catalog import SERVING
-from kvorum.tools.source.interfaces import Host, ReplicationError, cancel_and_wait
+from kvorum.tools.source.interfaces import Host, ReplicationError
 from kvorum.tools.source.view import CatalogView
+from kvorum.tools.tasks import cancel_and_wait
 
 MAX_SHARED_LAG_MS: Final = 1000
 """A replica that is further behind the source's last poll would hold back the time of the others."""

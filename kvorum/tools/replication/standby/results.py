@@ -13,7 +13,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple
 
 from kvorum.pb.operator_pb2 import Description
-from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError, cancel_and_wait
+from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError
+from kvorum.tools.tasks import cancel_and_wait
 
 DEFAULT: Final = "(default)"
 """The name of the default keyspace in output. No named keyspace can have this name."""

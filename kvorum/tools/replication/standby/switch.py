@@ -22,6 +22,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
+from kvorum.client.copies import SERVING
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, Description, Settings
 from kvorum.tools.replication import recovery
 from kvorum.tools.replication.checks import check_pair, require_same_access, require_source
@@ -31,17 +32,11 @@ from kvorum.tools.replication.move import Move
 from kvorum.tools.replication.settings import is_full, remove_quota, update_settings, with_identities_of
 from kvorum.tools.replication.standby.plan import has_moved_away
 from kvorum.tools.replication.standby.results import DEFAULT, FAILED, SKIPPED, Result, Results, Step
-from kvorum.tools.source.catalog import SERVING, UNFINISHED, CatalogClient
-from kvorum.tools.source.interfaces import (
-    IN_PROGRESS,
-    Connection,
-    Fenced,
-    Host,
-    ReplicationError,
-    gather_or_cancel,
-)
+from kvorum.tools.source.catalog import UNFINISHED, CatalogClient
+from kvorum.tools.source.interfaces import IN_PROGRESS, Connection, Fenced, Host, ReplicationError
 from kvorum.tools.source.operator_client import OperatorClient, is_frozen_by, state_name
 from kvorum.tools.source.view import describe_default, require_two_clusters
+from kvorum.tools.tasks import gather_or_cancel
 
 CONCURRENCY: Final = 16
 """The number of keyspaces that are handled at once. More cutovers at once would lengthen each one's pause."""

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvorum import InvalidRequest
-from kvorum.ctl.long_jobs import USAGE
+from kvorum.client.operator_api import USAGE
 from kvorum.ctl.subcommands.data.du import NO_HISTORY, RESTRICTED, clip_ranges
 from kvorum.pb.usage_pb2 import UsageRequest
 from loadtest.harness.launcher import Kind

@@ -12,10 +12,9 @@ import pytest
 from kvorum import AuthError, Compacted, EtcdError, NoSpace, PermissionDenied
 from kvorum.base.protocol.keyspaces import path_prefix
 from kvorum.client import api
+from kvorum.client.operator_api import CHANGE, CREATE, DESCRIBE, in_keyspace
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, ChangeRequest, CreateRequest
-from kvorum.tools.source.catalog import CREATE
-from kvorum.tools.source.operator_client import CHANGE, DESCRIBE
 from loadtest.harness.launcher import Kind, wait_until
 from tests.auth import enable_auth
 from tests.commands import kvorumctl_command, output
@@ -263,7 +262,7 @@ def backup(clusters, tmp_path_factory):
     with west.client(**ROOT) as db:
         db.call(CREATE, CreateRequest(name="partial", nonce=1, importing=True))
         stale = db.call(CREATE, CreateRequest(name="stale", nonce=2, lineage=1)).entry
-        change = api.Method(path_prefix(stale.id, 0) + CHANGE.path, CHANGE.request, CHANGE.reply)
+        change = in_keyspace(CHANGE, stale.id)
         db.call(change, ChangeRequest(action="RETIRE", id=stale.id, version=stale.version))
     path = tmp_path_factory.mktemp("backup") / "cluster.db"
     ctl(west, f"snapshot save {path}")

@@ -9,6 +9,7 @@ import pytest
 
 from kvorum import EtcdError
 from kvorum.client import api
+from kvorum.client.operator_api import CHANGE, CREATE, DESCRIBE, REPLICATE, REPORT_BACKUP
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import (
     Attempt,
@@ -19,9 +20,6 @@ from kvorum.pb.operator_pb2 import (
     ReplicateRequest,
     ReportBackupRequest,
 )
-from kvorum.tools.backup.report import REPORT_BACKUP
-from kvorum.tools.source.catalog import CREATE
-from kvorum.tools.source.operator_client import CHANGE, DESCRIBE, REPLICATE
 from loadtest.harness.replicas import tool_path
 from tests import commands
 from tests.kvorum.ctl.in_process import ctl

@@ -19,13 +19,13 @@ from kvorum.base.cli.main import run
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.keyspaces import path_prefix
 from kvorum.client import api
+from kvorum.client.operator_api import PROVISION
 from kvorum.ctl.commands import ROOT
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.server.audit.query import Selection, select, who
 from kvorum.server.audit.reader import read_entries
-from kvorum.tools.source.catalog import PROVISION
 from loadtest.harness.deployment import running_deployment, tenant
 from loadtest.harness.launcher import wait_until
 from loadtest.harness.secure_cluster import PASSWORD

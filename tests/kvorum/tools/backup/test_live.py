@@ -9,11 +9,11 @@ import pytest
 
 from kvorum import Client
 from kvorum.base.times import format_time
+from kvorum.client.operator_api import DESCRIBE
 from kvorum.embed.ports import Port
 from kvorum.embed.process_group import wait_until
 from kvorum.pb.operator_pb2 import CatalogEntry, DescribeRequest
 from kvorum.tools.scrape import read_metrics, sum_series
-from kvorum.tools.source.operator_client import DESCRIBE
 from loadtest.harness.cluster import Cluster
 from loadtest.harness.deployment import running_deployment
 from loadtest.harness.launcher import Kind
