@@ -15,9 +15,9 @@ import hmac
 import os
 import struct
 import zlib
+from compression import zstd
 from typing import Final
 
-import zstandard
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
@@ -37,14 +37,17 @@ _CHECKSUM: Final = struct.Struct(">I")
 _KEY_ID_BYTES: Final = 8
 _SALT_BYTES: Final = 32
 _NONCE: Final = bytes(12)  # each subkey encrypts once
-_COMPRESSION_LEVEL: Final = 1
+_COMPRESSION: Final[dict[int, int]] = {
+    zstd.CompressionParameter.compression_level: 1,
+    zstd.CompressionParameter.checksum_flag: 1,
+}
 
 
 def seal(name: str, data: bytes, keys: Keys | None) -> bytes:
     """Returns the bytes to store under `name`. With keys, they differ from call to call."""
     if len(data) > MAX_DATA_BYTES:
         raise BackupError(f"the backup's object {name} would be larger than {MAX_DATA_BYTES >> 20} MiB")
-    body = zstandard.ZstdCompressor(level=_COMPRESSION_LEVEL, write_checksum=True).compress(data)
+    body = zstd.compress(data, options=_COMPRESSION)
     if keys is None:
         header = _HEADER.pack(MAGIC, FORMAT, _UNENCRYPTED)
     else:
@@ -104,11 +107,19 @@ def _decrypt(name: str, content: memoryview, keys: Keys | None) -> bytes:
 
 
 def _decompress(name: str, frame: bytes | memoryview) -> bytes:
+    """Returns the data of exactly one frame, which must state its size. Raises DamagedObject."""
     try:
-        if not 0 <= zstandard.frame_content_size(frame) <= MAX_DATA_BYTES:
+        size_bytes = zstd.get_frame_info(frame).decompressed_size
+        if size_bytes is None or size_bytes > MAX_DATA_BYTES:
             raise DamagedObject(name, f"its size is unknown or over {MAX_DATA_BYTES >> 20} MiB")
-        return zstandard.ZstdDecompressor().decompress(frame, allow_extra_data=False)
-    except zstandard.ZstdError as error:
+        if zstd.get_frame_size(frame) != len(frame):
+            raise DamagedObject(name, "it has bytes after its compressed data")
+        decompressor = zstd.ZstdDecompressor()
+        data = decompressor.decompress(frame, max_length=size_bytes + 1)
+        if not decompressor.eof:
+            raise DamagedObject(name, "its compressed data exceeds the stated size")
+        return data
+    except zstd.ZstdError as error:
         raise DamagedObject(name, str(error)) from None
 
 

@@ -3,9 +3,9 @@
 import base64
 import os
 import zlib
+from compression import zstd
 
 import pytest
-import zstandard
 
 from kvorum.tools.backup.interfaces import BackupError, DamagedObject
 from kvorum.tools.backup.stores import envelope
@@ -94,12 +94,30 @@ def test_newer_format_requires_an_upgrade():
         unseal("a", with_checksum("a", b"KVBK\2 anything"), None)
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda frame: frame + b"x",
+        lambda frame: frame + frame,
+        lambda frame: frame[:-1],
+        lambda frame: frame[:5] + bytes([frame[5] - 1]) + frame[6:],  # the stated size
+        lambda frame: frame[:5] + bytes([frame[5] + 1]) + frame[6:],
+        lambda frame: b"",
+    ],
+)
+def test_object_must_hold_exactly_one_frame_of_its_stated_size(change):
+    frame = zstd.compress(bytes(100))
+    assert unseal("a", with_checksum("a", b"KVBK\1\0" + frame), None) == bytes(100)
+    with pytest.raises(DamagedObject):
+        unseal("a", with_checksum("a", b"KVBK\1\0" + change(frame)), None)
+
+
 def test_size_limit_applies_in_both_directions(monkeypatch):
     sealed = seal("a", bytes(1001), None)
     monkeypatch.setattr(envelope, "MAX_DATA_BYTES", 1000)
     with pytest.raises(BackupError, match="would be larger"):
         seal("a", bytes(1001), None)
-    without_size = zstandard.ZstdCompressor(write_content_size=False).compress(bytes(1001))
+    without_size = zstd.compress(bytes(1001), options={zstd.CompressionParameter.content_size_flag: 0})
     for candidate in (sealed, with_checksum("a", b"KVBK\1\0" + without_size)):
         with pytest.raises(DamagedObject, match="its size is unknown or over"):
             unseal("a", candidate, None)
