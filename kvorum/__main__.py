@@ -5,9 +5,11 @@ Only the selected command is imported: they share little code, and imports domin
 
 import importlib
 import sys
+from importlib.util import find_spec
+from types import ModuleType
 from typing import Final, NoReturn
 
-from kvorum.base.runtime.exit import failure_code
+from kvorum.base.runtime.exit import SERVER_PACKAGES, STORE_PACKAGE, failure_code, missing_package_message
 from kvorum.base.runtime.importer import install_importer
 from kvorum.base.runtime.lazy_imports import defer_unused_imports
 from kvorum.base.runtime.platforms import exit_unless_linux
@@ -26,7 +28,7 @@ def main() -> NoReturn:
     ignore_hangup()
     use_utf8()
     if sys.argv[1:2] in (["install"], ["upgrade"], ["uninstall"], ["renew"]):
-        importlib.import_module("kvorum.install.command").main()
+        _import_command("kvorum.install.command", needs_store="member" in sys.argv).main()
     exit_on_stop_signals()
     install_importer()
     defer_unused_imports()
@@ -40,13 +42,21 @@ def main() -> NoReturn:
 def _run_command() -> NoReturn:
     module = COMMANDS.get(sys.argv[1]) if len(sys.argv) > 1 else None
     if module is not None:
-        importlib.import_module(module).main(sys.argv[2:])
+        _import_command(module, needs_store=False).main(sys.argv[2:])
     else:
         from kvorum.base.runtime.collector import suspend_collections
 
         suspend_collections()  # as kvorum.node.__main__ does where it is the program
-        importlib.import_module("kvorum.node.__main__").main()
+        _import_command("kvorum.node.__main__", needs_store=True).main()
     raise AssertionError("a command ends the process")
+
+
+def _import_command(module: str, *, needs_store: bool) -> ModuleType:
+    """Imports a command. If pip has left out the servers' packages, it exits and names the remedy."""
+    if missing := next((package for package in SERVER_PACKAGES if find_spec(package) is None), None):
+        lacks_store = needs_store and find_spec(STORE_PACKAGE) is None
+        sys.exit(missing_package_message(STORE_PACKAGE if lacks_store else missing))
+    return importlib.import_module(module)
 
 
 if __name__ == "__main__":

@@ -67,6 +67,10 @@ TRACING_PACKAGES: Final = ("opentelemetry.sdk", "opentelemetry.exporter.otlp.pro
 """The packages of the `tracing` extra."""
 
 
+class MissingPackage(PermanentFailure):
+    """The settings need a package that is not installed. The text names the remedy."""
+
+
 def main() -> NoReturn:
     ignore_hangup()
     exit_on_stop_signals()
@@ -100,6 +104,9 @@ def run(argv: list[str], environ: Mapping[str, str], supervisor: Callable[..., S
     except Interrupted as stop:
         log.info("received signal; shutting down", signal=signal.Signals(stop.signal).name)
         return ExitStatus(stop.signal)
+    except MissingPackage as error:
+        log.fatal("a required package is missing", error=str(error))
+        return ExitStatus(None, failure_code(permanent=True))
     except (StartFailed, DataDirError, ListenFailed, OSError) as error:
         log.fatal("discovery failed", error=str(error))
         return ExitStatus(None, failure_code(permanent=is_permanent(error, DataDirError, UnusableFile)))
@@ -224,12 +231,12 @@ def _serve(
 def check_packages(config: Config) -> None:
     """Checks that the optional packages that these settings need are installed. Raises StartFailed."""
     if not _is_installed(STORE_PACKAGE):
-        raise PermanentFailure(missing_package_message(STORE_PACKAGE))
+        raise MissingPackage(missing_package_message(STORE_PACKAGE))
     if config.tracing is not None and not all(map(_is_installed, TRACING_PACKAGES)):
         from kvorum.base.runtime.extras import archive_advice
 
         advice = archive_advice("tracing") or "pip install 'kvorum[tracing]'"
-        raise PermanentFailure(f"--enable-distributed-tracing needs OpenTelemetry: {advice}")
+        raise MissingPackage(f"--enable-distributed-tracing needs OpenTelemetry: {advice}")
 
 
 def warn_if_slow_crc32c(log: Logger) -> None:

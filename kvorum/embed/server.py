@@ -53,7 +53,8 @@ class Server:
         if not is_linux():
             raise StartError(LINUX_ONLY)
         if not program and find_spec(STORE_PACKAGE) is None:
-            raise StartError(missing_package_message(STORE_PACKAGE))
+            advice = "Give the archive's bin/kvorum as `program`, or to pytest as --kvorum-program"
+            raise StartError(f"{missing_package_message(STORE_PACKAGE)}. {advice}")
         self.name = name
         """The member's name."""
         self.flags = {flag.lstrip("-"): _flag_text(value) for flag, value in (flags or {}).items()}

@@ -9,6 +9,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+import orjson
+
 from kvorum.base.protocol.methods import CLIENTS_LIST, CLIENTS_REPORT, HEALTH_CHECK, WATCH
 from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.limits import GRPC_OVERHEAD_BYTES
@@ -155,6 +157,7 @@ class Features:
             message_bytes=self._config.max_request_bytes + GRPC_OVERHEAD_BYTES,
             uses_cert_auth=lambda: member.client_cert_auth and member.calls.auth_enabled,
             pool=self._front.pool,
+            json=orjson,
         )
 
     def _add_console(self, handlers: Handlers) -> Console | None:

@@ -12,6 +12,8 @@ from math import inf
 from typing import Any, Final, Protocol
 from urllib.parse import urlsplit
 
+import orjson
+
 from kvorum import __version__
 from kvorum.base.protocol.methods import RANGE
 from kvorum.base.quoting import quoted
@@ -270,6 +272,7 @@ class Proxy:
             run_in_thread=self._side_thread.run,
             message_bytes=limits.message_bytes,
             pool=services.pool,
+            json=orjson,
         )
         usage = UsageEndpoint(services.callers, services.unary[RANGE], self._worker_metrics.metrics, self.spawn, now)
         access = self._http_access()

@@ -7,8 +7,10 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 from kvorum import __main__ as command
+from kvorum.base.runtime.exit import SERVER_PACKAGES, STORE_PACKAGE
 from kvorum.node.flags.help import USAGE
 from tests.waiting import DEADLINE_S
 
@@ -57,3 +59,17 @@ def test_member_help_lists_every_subcommand(name: str) -> None:
 def test_console_script_entry_point_is_kvorum_main() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert project["scripts"]["kvorum"] == f"{command.__name__}:{command.main.__name__}"
+
+
+def test_extra_server_has_what_python_3_15_leaves_out_apart_from_the_store():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+
+    def selected(requirements, version):
+        environment = {"sys_platform": "linux", "python_version": version}
+        parsed = map(Requirement, requirements)
+        return {(one.name, one.specifier) for one in parsed if not one.marker or one.marker.evaluate(environment)}
+
+    left_out = selected(project["dependencies"], "3.14") - selected(project["dependencies"], "3.15")
+    extra = selected(project["optional-dependencies"]["server"], "3.15")
+    assert [name for name, _ in left_out - extra] == [STORE_PACKAGE] and extra <= left_out
+    assert {name.removeprefix("py") for name, _ in extra} == set(SERVER_PACKAGES)

@@ -156,7 +156,7 @@ def test_missing_python_package_is_named_in_startup_error(
     arguments = ["kvorum", f"--data-dir={tmp_path / 'd'}", "--enable-distributed-tracing"]
     assert command.run(arguments, {}) == ExitStatus(None, 1)
     line = orjson.loads(capfd.readouterr().err.splitlines()[-1])
-    assert line["msg"] == "discovery failed"
+    assert line["msg"] == "a required package is missing"
     assert line["error"].startswith(text)
     assert list(tmp_path.iterdir()) == []
 

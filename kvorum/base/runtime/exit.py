@@ -14,6 +14,9 @@ STORE_PACKAGE: Final = "rocksdict"
 STORE_PYTHON: Final = "3.14"
 """The only Python for which pip installs that package."""
 
+SERVER_PACKAGES: Final = ("bcrypt", "multiprocess", "orjson", "sortedcontainers", "uvloop", "zmq")
+"""On any other Python, pip installs these only with the extra `server`."""
+
 _PERMANENT_ERRNOS: Final = frozenset(
     (errno.EACCES, errno.EPERM, errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENAMETOOLONG, errno.EROFS)
 )
@@ -69,9 +72,16 @@ def missing_package_message(package: str) -> str:
     """The error message for a missing package, with the remedy."""
     if not is_linux():
         return "this command requires Linux"
+    if package == "_zstd":
+        return "this build of Python lacks the module compression.zstd; use another build, or the release archive"
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
     if package == STORE_PACKAGE and version != STORE_PYTHON:
-        remedy = f"it has no build for Python {version}, so use Python {STORE_PYTHON} or the release archive"
+        remedy = (
+            f"it has no build for Python {version}, so use Python {STORE_PYTHON} or the release archive. In kvorum's "
+            f"source directory, `uv tool install --python {STORE_PYTHON} .` also fetches that Python"
+        )
+    elif package in SERVER_PACKAGES and version != STORE_PYTHON:
+        remedy = f"on Python {version}, run `pip install '.[server]'` in kvorum's source directory"
     else:
         remedy = "install kvorum again with its dependencies"
     return f"the required package {package} is not installed; {remedy}"

@@ -16,8 +16,6 @@ from functools import partial
 from types import FrameType
 from typing import Final
 
-import orjson
-
 from kvorum.base.telemetry.log_output import Output
 from kvorum.base.telemetry.log_rotation import RotatingFile, Rotation
 from kvorum.base.telemetry.streams import is_journal, standard_stream, with_priority
@@ -87,13 +85,20 @@ class Logger:
     ) -> None:
         self.level = level
         self._sinks = sinks
-        self._encode = _json_line if log_format is LogFormat.JSON else _console_line
         self._clock = clock
         self._second = -1
         self._second_text = ""
         self._zone_text = ""
         self._counts: dict[tuple[Level, str], int] = {}
-        for sink in sinks:
+        if sinks:
+            self._prepare_outputs(log_format)
+
+    def _prepare_outputs(self, log_format: LogFormat) -> None:
+        # Imported here, because kvorumctl runs servers' code with a muted logger, and without orjson.
+        from kvorum.base.telemetry.log_lines import console_line, json_line
+
+        self._encode = json_line if log_format is LogFormat.JSON else console_line
+        for sink in self._sinks:
             if isinstance(sink, _OutputSink):
                 sink.report_drops(partial(_drop_warning, self._encode))
 
@@ -135,6 +140,8 @@ class Logger:
     def _write(
         self, level: Level, msg: str, fields: dict[str, object], frame: FrameType, *, is_sampled: bool = True
     ) -> None:
+        if not self._sinks:
+            return
         now_ns = self._clock()
         second = now_ns // 1_000_000_000
         if second != self._second:
@@ -146,7 +153,7 @@ class Logger:
         ts = f"{self._second_text}.{now_ns // 1000 % 1_000_000:06d}{self._zone_text}"
         filename = frame.f_code.co_filename
         slash_at = filename.rfind("/", 0, max(filename.rfind("/"), 0))
-        line = self._encode(level, ts, f"{filename[slash_at + 1 :]}:{frame.f_lineno}", msg, fields)
+        line = self._encode(level.name.lower(), ts, f"{filename[slash_at + 1 :]}:{frame.f_lineno}", msg, fields)
         for sink in self._sinks:
             sink(level, line)
 
@@ -162,37 +169,6 @@ def _format_second(second: int) -> tuple[str, str]:
     local = time.localtime(second)
     zone = "Z" if local.tm_gmtoff == 0 else time.strftime("%z", local)
     return time.strftime("%Y-%m-%dT%H:%M:%S", local), zone
-
-
-def _fields_json(value: dict[str, object]) -> bytes:
-    try:
-        return orjson.dumps(value, default=str, option=orjson.OPT_NON_STR_KEYS)
-    except orjson.JSONEncodeError:  # a nested value is invalid UTF-8 or too large an int
-        return orjson.dumps({key: _encodable(item) for key, item in value.items()})
-
-
-def _encodable(value: object) -> object:
-    """Only the offending field becomes escaped text, so that the line keeps its level, time and message."""
-    try:
-        return orjson.loads(orjson.dumps(value, default=str, option=orjson.OPT_NON_STR_KEYS))
-    except orjson.JSONEncodeError:
-        return str(value).encode("utf-8", "backslashreplace").decode()
-
-
-def _json_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str, object]) -> bytes:
-    line = {"level": level.name.lower(), "ts": ts, "caller": caller, "msg": msg}
-    return _fields_json({**line, **{_log_key(key): value for key, value in fields.items()}}) + b"\n"
-
-
-def _log_key(key: str) -> str:
-    return key.replace("_", "-")
-
-
-def _console_line(level: Level, ts: str, caller: str, msg: str, fields: dict[str, object]) -> bytes:
-    line = "\t".join((ts, level.name.lower(), caller, msg)).encode("utf-8", "backslashreplace")
-    if fields:
-        line += b"\t" + _fields_json({_log_key(key): value for key, value in fields.items()})
-    return line + b"\n"
 
 
 def _open_sink(output: str, rotation: Rotation | None) -> Sink:
@@ -223,13 +199,13 @@ class _OutputSink:
         self._output.format_drop_warning = lambda count: frame(Level.WARN, encode_warning(count))
 
 
-def _drop_warning(encode: Callable[[Level, str, str, str, dict[str, object]], bytes], count: int) -> bytes:
+def _drop_warning(encode: Callable[[str, str, str, str, dict[str, object]], bytes], count: int) -> bytes:
     """Encodes the warning about dropped log lines, which is written at any log level."""
     second, micros = divmod(time.time_ns() // 1000, 1_000_000)
     text, zone = _format_second(second)
     caller = f"telemetry/log.py:{sys._getframe().f_lineno}"
     fields: dict[str, object] = {"count": count, "pid": os.getpid()}
-    return encode(Level.WARN, f"{text}.{micros:06d}{zone}", caller, "dropped log lines", fields)
+    return encode("warn", f"{text}.{micros:06d}{zone}", caller, "dropped log lines", fields)
 
 
 def _journal_sink(path: str) -> Sink:

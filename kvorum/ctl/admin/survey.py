@@ -9,9 +9,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 from urllib.error import URLError
 
-import orjson
-
 from kvorum import AsyncClient, EtcdError, LoginFailed
+from kvorum.base import compact_json
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.client import api
@@ -176,7 +175,7 @@ async def survey(session: Session) -> Survey:
 class _JsonMessage:
     """Stands in for a protobuf message in the console's report call, whose request and response are JSON."""
 
-    FromString = staticmethod(orjson.loads)
+    FromString = staticmethod(compact_json.loads)
 
     def SerializeToString(self) -> bytes:
         return b"1e18"  # no samples are newer than this time

@@ -6,6 +6,7 @@ from contextlib import closing
 from typing import Any, Final
 
 from kvorum import AsyncClient, Compacted, EtcdError
+from kvorum.base import compact_json
 from kvorum.base.protocol import methods
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.wire.call import ServerCall
@@ -41,6 +42,7 @@ class Calls:
             call_later=loop.call_later,
             run_in_thread=self._thread.run,
             message_bytes=session.flags["max-request-bytes"] or REQUEST_BYTES,
+            json=compact_json,
         )
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:

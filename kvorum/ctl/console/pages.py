@@ -11,9 +11,8 @@ from types import SimpleNamespace
 from typing import Any, Final
 from urllib.error import HTTPError
 
-import orjson
-
 from kvorum import EtcdError
+from kvorum.base import compact_json
 from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.client import api
@@ -47,7 +46,7 @@ def _usage_error(error: OSError | ValueError) -> EtcdError:
         return EtcdError(text, Code.UNAVAILABLE)
     if isinstance(error, HTTPError) and error.code in _OUTAGE_STATUSES:
         try:
-            cause = orjson.loads(error.read())["message"]
+            cause = compact_json.loads(error.read())["message"]
         except OSError, ValueError, KeyError:  # A load balancer has responded.
             cause = str(error)
         return EtcdError(f"The proxy cannot read from the cluster: {cause}", Code.UNAVAILABLE)
@@ -96,7 +95,7 @@ class Pages:
 
     async def _respond(self, request: Request, page: Callable[[Request], Awaitable[Any]]) -> None:
         try:
-            request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), orjson.dumps(await page(request)))
+            request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), compact_json.dumps(await page(request)))
         except EtcdError as error:
             respond_with_error(request, error.code, _UNSUPPORTED if error.code == Code.UNIMPLEMENTED else error.message)
         except ValueError as error:
@@ -115,7 +114,7 @@ class Pages:
                     raise
                 served, notice = "tenants", error.message
         # The pages keep drafts and URLs apart by this. At a proxy, the credentials select the keys.
-        scope = sha256(orjson.dumps([self._cluster_id, self._selection, tenant])).hexdigest()
+        scope = sha256(compact_json.dumps([self._cluster_id, self._selection, tenant])).hexdigest()
         return {"scope": scope, "served": served, "user": self._user, "keyspace": self._keyspace, "notice": notice}
 
     async def _keyspace_prefix(self, request: Request) -> str:
@@ -128,7 +127,7 @@ class Pages:
         url = {None: "", False: "http://", True: "https://"}[is_secure] + address
         arguments = url, f"{ROOT}/api/use", self._context, self._timeout_s, self._core.token
         try:
-            return orjson.loads(await asyncio.to_thread(read_page, *arguments))
+            return compact_json.loads(await asyncio.to_thread(read_page, *arguments))
         except (OSError, ValueError) as error:
             raise await asyncio.to_thread(_usage_error, error) from None
 
@@ -169,10 +168,10 @@ class Pages:
         members = [member for member in listed.members[:MAX_URLS] if member.clientURLs]
         return dict(await asyncio.gather(*map(query_member, members)))
 
-    async def _cluster(self, request: Request) -> orjson.Fragment:
-        page = asyncio.Queue[bytes]()
+    async def _cluster(self, request: Request) -> dict[str, Any]:
+        page = asyncio.Queue[dict[str, Any]]()
         self._view.get_page(float(request.query.get("since", ["0"])[0]), "", page.put_nowait)
-        return orjson.Fragment(await page.get())
+        return await page.get()
 
     async def _members(self) -> rpc.MemberListResponse:
         return await self._core.call(api.MEMBER_LIST, rpc.MemberListRequest())
@@ -217,7 +216,7 @@ class Pages:
 
     async def _report(self, urls: Sequence[str], since: float) -> dict[str, Any] | str:
         try:
-            request = SimpleNamespace(SerializeToString=lambda: orjson.dumps(since))
+            request = SimpleNamespace(SerializeToString=lambda: compact_json.dumps(since))
             return parse_report_response(Code.OK, "", await self._call_member(urls, _REPORT, request))
         except EtcdError as error:
             if error.code != Code.UNIMPLEMENTED:

@@ -19,8 +19,7 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-import orjson
-
+from kvorum.base import compact_json
 from kvorum.base.escapes import escape, unescape
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix, overlap
 from kvorum.server.audit.reader import Entry, Line
@@ -173,7 +172,7 @@ class _Joiner:
                 self._revocations.popitem(last=False)
         self._count += 1
         if identity is None and "ops" in entry.line:
-            packed = entry.line["ops"] = bytes(memoryview(orjson.dumps(entry.line["ops"])))  # without spare capacity
+            packed = entry.line["ops"] = compact_json.dumps(entry.line["ops"])
             size = 1 + len(packed) // PACKED_BYTES_PER_OP
         else:
             size = 1 + sum([1 + len(op["key"]) // 512 for op in entry.line.get("ops", ())])
@@ -208,7 +207,7 @@ class _Joiner:
                 if not candidates:
                     del self._unjoined[slot]
             if isinstance(packed := entry.line.get("ops"), bytes):
-                entry.line["ops"] = orjson.loads(packed)
+                entry.line["ops"] = compact_json.loads(packed)
             if entry.line["method"] == "LeaseRevoke" and "ops" in entry.line:
                 self._add_revoker(entry)
             yield entry

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-import orjson
+from kvorum.base import compact_json
 
 MAX_LINE_CHARS: Final = 1 << 20
 """The longest line that is read in one piece, which is far above any line that a server writes."""
@@ -84,7 +84,7 @@ def _open_text(file: io.BufferedReader) -> io.TextIOWrapper[Any]:
 def _parse(raw: str) -> Entry | None:
     """Returns the entry of a line, or None if it is invalid."""
     try:
-        line = orjson.loads(raw)
+        line = compact_json.loads(raw)
         time = datetime.fromisoformat(line["time"])
         is_valid = time.tzinfo is not None and 1970 <= time.year < 3000 and "method" in line and _has_valid_types(line)
         if is_valid and all("op" in op and "key" in op and _has_valid_types(op) for op in line.get("ops", ())):

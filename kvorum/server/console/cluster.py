@@ -12,8 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Protocol
 
-import orjson
-
+from kvorum.base import compact_json
 from kvorum.base.timers import CallLater, Timer
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import Member as MemberMessage
@@ -27,6 +26,7 @@ STALE_AFTER_S: Final = 15.0
 
 MAX_WAIT_S: Final = 0.2
 
+PageDone = Callable[[dict[str, Any]], None]
 ReportDone = Callable[[dict[str, Any] | str], None]
 """Receives a member's report or an error text."""
 
@@ -80,14 +80,14 @@ class ClusterView:
     def __post_init__(self) -> None:
         self._members: list[MemberMessage] = []
         self._last_reports: dict[int, LastReport] = {}
-        self._waiting: list[tuple[float, Callable[[bytes], None]]] = []
+        self._waiting: list[tuple[float, PageDone]] = []
         self._respond_timer: Timer | None = None  # set while requests wait for known members
         self._is_refreshing = False
         self._pending_reports = 0
         self._refreshed_at = -CACHE_TTL_S
 
-    def get_page(self, since: float, token: str, on_done: Callable[[bytes], None]) -> None:
-        """Passes the cluster as JSON to `on_done`, with samples after `since`. The user must already be authorized."""
+    def get_page(self, since: float, token: str, on_done: PageDone) -> None:
+        """Passes the cluster's page to `on_done`, with samples after `since`. The user must already be authorized."""
         if not self._is_refreshing and self.now() - self._refreshed_at < CACHE_TTL_S:
             on_done(self._render_page(since))
             return
@@ -143,11 +143,9 @@ class ClusterView:
         for since, on_done in waiting:
             on_done(self._render_page(since))
 
-    def _render_page(self, since: float) -> bytes:
+    def _render_page(self, since: float) -> dict[str, Any]:
         members = [self._member_json(member, since) for member in self._members]
-        return orjson.dumps(
-            {"self": f"{self.member_id:x}", "members": members, "summary": summarize(members, time.time())}
-        )
+        return {"self": f"{self.member_id:x}", "members": members, "summary": summarize(members, time.time())}
 
     def _member_json(self, member: MemberMessage, since: float) -> dict[str, Any]:
         last_report = self._last_reports[member.ID]
@@ -171,7 +169,7 @@ def parse_report_response(code: int, text: str, message: bytes) -> dict[str, Any
     if code:
         return text
     try:
-        decoded = orjson.loads(message)
+        decoded = compact_json.loads(message)
     except ValueError:
         decoded = None
     return decoded if isinstance(decoded, dict) else "the member's response is malformed"

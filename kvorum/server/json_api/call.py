@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-import orjson
-
+from kvorum.base import compact_json
 from kvorum.base.runtime.side_thread import RunInThread
 from kvorum.base.timers import CallLater, Timer
 from kvorum.base.wire.exchange import JSON, Fields, Request
@@ -84,6 +83,7 @@ class CallSettings(NamedTuple):
     message_bytes: int
     traffic: Traffic
     bodies: BodyTransfers
+    json: compact_json.JsonLibrary
 
     @property
     def max_json_bytes(self) -> int:
@@ -126,7 +126,7 @@ class GatewayCall[R: Route]:
         message = self._route.request()
         try:
             if (text := self._objects.next()) is not None:
-                json_messages.decode(json_messages.parse(text), message)
+                json_messages.decode(json_messages.parse(text, self._settings.json), message)
             elif self._objects.has_leftover:
                 raise JsonError("unexpected end of JSON input")
         except JsonError as error:
@@ -198,4 +198,4 @@ def respond_with_error(request: Request, code: int, text: str) -> None:
 
 
 def error_body(code: int, text: str) -> bytes:
-    return orjson.dumps({"code": int(code), "message": text})
+    return compact_json.dumps({"code": int(code), "message": text})

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
+from kvorum.base.compact_json import JsonLibrary
 from kvorum.base.protocol import methods
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.runtime.side_thread import RunInThread
@@ -65,6 +66,7 @@ class JsonGateway:
         call_later: CallLater,
         run_in_thread: RunInThread,
         message_bytes: int,
+        json: JsonLibrary,
         uses_cert_auth: Callable[[], bool] = lambda: False,
         pool: MemoryPool | None = None,
     ) -> None:
@@ -75,7 +77,7 @@ class JsonGateway:
         self.routes.update({path: StreamRoute(path, stream_open) for path, stream_open in streams.items()})
         self.traffic = Traffic()
         bodies = BodyTransfers(pool or MemoryPool(call_later, time.monotonic))
-        self._settings = CallSettings(call_later, run_in_thread, message_bytes, self.traffic, bodies)
+        self._settings = CallSettings(call_later, run_in_thread, message_bytes, self.traffic, bodies, json)
 
     def handle(self, request: Request) -> None:
         """Serves a request whose path begins with /v3/ or /v3beta/ (J16-J18)."""
@@ -219,12 +221,13 @@ class JsonCall(GatewayCall[UnaryRoute], ServerCall):
         self._mark_responded()
         self._grpc_route.ok += 1
         self._settings.traffic.sent_bytes += len(message)
+        json = self._settings.json
         if len(message) > THREAD_THRESHOLD_BYTES:
             from_string = self._route.reply.FromString
             self._settings.bodies.hold(self._request.exchange, (message,))
-            self._settings.run_in_thread(lambda: json_messages.encode(from_string(message)), self._respond)
+            self._settings.run_in_thread(lambda: json_messages.encode(from_string(message), json), self._respond)
         else:
-            self._respond(json_messages.encode(self._route.reply.FromString(message)))
+            self._respond(json_messages.encode(self._route.reply.FromString(message), json))
 
     def begin_reply(self, size_bytes: int) -> bool:
         """See `ServerCall`. Such a response has no Content-Length."""
@@ -233,7 +236,8 @@ class JsonCall(GatewayCall[UnaryRoute], ServerCall):
         self._free_request()
         if not self._responded:
             self._end_request()
-            exchange, transcoder = self._request.exchange, Transcoder(self._route.reply, is_stream=False)
+            exchange = self._request.exchange
+            transcoder = Transcoder(self._route.reply, self._settings.json, is_stream=False)
             exchange.start(200, (*self._request.common_headers, *REPLY_HEADERS))
             self._settings.traffic.sent_bytes += size_bytes
             self._writer = JsonWriter(self._settings, exchange, transcoder, lambda: None, self._on_idle)

@@ -13,10 +13,10 @@ from base64 import b64encode
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-import orjson
 from google.protobuf.descriptor import EnumDescriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from kvorum.base.compact_json import JsonLibrary
 from kvorum.pb.pool import is_repeated
 
 MAX_DEPTH: Final = 100
@@ -44,9 +44,9 @@ class _Field(NamedTuple):
     encode: Callable[[Any], Any]
 
 
-def encode(message: Message) -> bytes:
+def encode(message: Message, json: JsonLibrary) -> bytes:
     """The message as compact JSON with .proto field names, without zero fields or a trailing newline."""
-    return orjson.dumps(to_dict(message))
+    return json.dumps(to_dict(message))
 
 
 def to_dict(message: Message) -> dict[str, Any]:
@@ -59,11 +59,11 @@ def to_dict(message: Message) -> dict[str, Any]:
     return values
 
 
-def parse(text: bytes) -> Any:
+def parse(text: bytes, json: JsonLibrary) -> Any:
     """The JSON value of `text`. Raises JsonError."""
     try:
-        return orjson.loads(text)
-    except orjson.JSONDecodeError as error:
+        return json.loads(text)
+    except ValueError as error:
         raise JsonError(str(error)) from None
 
 

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-import orjson
 from google.protobuf.message_factory import GetMessageClass
 
+from kvorum.base.compact_json import JsonLibrary
 from kvorum.base.protocol.fields import complete_fields_end, field_at
 from kvorum.base.wire.exchange import Exchange
 from kvorum.base.wire.grpc import codec
@@ -44,8 +44,9 @@ class Transcoder:
     """Turns length-prefixed messages of one type, cut anywhere, into the JSON that `messages.encode` gives for each.
     With `is_stream`, each is a line with its `result`."""
 
-    def __init__(self, kind: Any, *, is_stream: bool) -> None:
+    def __init__(self, kind: Any, json: JsonLibrary, *, is_stream: bool) -> None:
         self._kind = kind
+        self._json = json
         self._before, self._after = (b'{"result":', b"}\n") if is_stream else (b"", b"")
         self._rest = b""
         self._open: list[_Object] = []
@@ -66,7 +67,7 @@ class Transcoder:
             start = offset + codec.PREFIX_SIZE
             end: int = start + codec.unpack_prefix(data, offset)[1]
             if end <= len(data):  # most messages arrive whole
-                out += (self._before, encode(self._kind.FromString(data[start:end])), self._after)
+                out += (self._before, encode(self._kind.FromString(data[start:end]), self._json), self._after)
                 return end
             self._open.append(_Object(self._kind, end - start))
             out += (self._before, b"{")
@@ -82,7 +83,8 @@ class Transcoder:
             return self._open_nested(data, offset, out)
         for name, value in to_dict(current.kind.FromString(data[offset:end])).items():
             is_array = isinstance(value, list)
-            out += (current.begin_field(name, is_array=is_array), orjson.dumps(value)[is_array : -is_array or None])
+            text = self._json.dumps(value)
+            out += (current.begin_field(name, is_array=is_array), text[1:-1] if is_array else text)
         current.missing_bytes -= end - offset
         return end
 

@@ -58,7 +58,7 @@ class BodyStream(GatewayCall[StreamRoute]):
         self._half_closed = False
         self._delivered = False
         self._input = Charge(self.account, INPUT)  # for unfinished objects
-        self._transcoder = Transcoder(route.reply, is_stream=route.server_streaming)
+        self._transcoder = Transcoder(route.reply, settings.json, is_stream=route.server_streaming)
         self._writer: JsonWriter | None = None  # set while output is queued
         self._held: list[bytes] | None = None  # between `begin_pieces` and the last piece: the other messages
         self._on_piece_writable: Callable[[], None] | None = None
@@ -227,7 +227,7 @@ class BodyStream(GatewayCall[StreamRoute]):
                 text = self._objects.next()
                 if text is not None:
                     message = self._route.request()
-                    json_messages.decode(json_messages.parse(text), message)
+                    json_messages.decode(json_messages.parse(text, self._settings.json), message)
                     self._dispatch(message.SerializeToString())
                 elif not self._body_ended:
                     return

@@ -12,8 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 from urllib.parse import quote, urlencode
 
-import orjson
-
+from kvorum.base import compact_json
 from kvorum.base.cli.commands import format_os_error
 from kvorum.base.net.http import Connection
 from kvorum.base.net.urls import split_host_port
@@ -104,8 +103,8 @@ class Request(NamedTuple):
         if self.form is not None:
             return urlencode(sorted(self.form.items()), errors="surrogateescape").encode()
         try:
-            return None if self.json is None else orjson.dumps(self.json)
-        except orjson.JSONEncodeError:
+            return None if self.json is None else compact_json.dumps(self.json)
+        except ValueError:
             raise V2Error("names and passwords must be UTF-8") from None
 
 

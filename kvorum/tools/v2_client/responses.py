@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
-import orjson
+from kvorum.base import compact_json
 
 NOT_FOUND: Final = 100
 COMPARE_FAILED: Final = 101
@@ -115,8 +115,8 @@ class Response(NamedTuple):
     def json(self) -> Any:
         """Raises InvalidResponse."""
         try:
-            return orjson.loads(self.body)
-        except orjson.JSONDecodeError:
+            return compact_json.loads(self.body)
+        except ValueError:
             raise InvalidResponse from None
 
     def event(self) -> Event:

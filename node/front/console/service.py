@@ -75,8 +75,11 @@ class ConsoleService:
         resolve_user(member, http_caller(request), lambda user: authorize(member, user, op, b"", on_allowed, reject))
 
     def _get_page(self, since: float, token: str, on_done: Callable[[bytes], None]) -> None:
+        def on_page(page: dict[str, Any]) -> None:
+            on_done(orjson.dumps(page))
+
         def on_user(user: bytes) -> None:
-            check_root(self._member, user, lambda is_root: self._views[is_root].get_page(since, token, on_done))
+            check_root(self._member, user, lambda is_root: self._views[is_root].get_page(since, token, on_page))
 
         resolve_user(self._member, Caller(token=strip_bearer(token) or None), on_user)
 

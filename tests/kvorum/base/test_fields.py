@@ -50,9 +50,9 @@ def test_json_of_a_message_in_pieces_equals_that_of_the_whole(seed, monkeypatch)
         header={"revision": 7}, succeeded=True, responses=[*ranges, {"response_txn": {"responses": ranges}}]
     )
     data = codec.frame(message.SerializeToString() + b"".join(padding(seed * 200)))
-    transcoder = pieces.Transcoder(TxnResponse, is_stream=True)
+    transcoder = pieces.Transcoder(TxnResponse, orjson, is_stream=True)
     lines = b"".join(transcoder.feed(piece) for piece, _ in cut(2 * data, rng)).splitlines()
-    assert list(map(orjson.loads, lines)) == 2 * [{"result": orjson.loads(encode(message))}]
+    assert list(map(orjson.loads, lines)) == 2 * [{"result": orjson.loads(encode(message, orjson))}]
 
 
 @pytest.mark.parametrize("fragment_bytes", [0, 2000])

@@ -70,7 +70,12 @@ def serve(scenario: Scenario) -> None:
         streams: dict[str, Any] = {WATCH: watch}
         member = FakeMember()
         gateway = JsonGateway(
-            unary=services, streams=streams, call_later=loop.call_later, run_in_thread=run_inline, message_bytes=2 << 20
+            unary=services,
+            streams=streams,
+            call_later=loop.call_later,
+            run_in_thread=run_inline,
+            message_bytes=2 << 20,
+            json=orjson,
         )
         pages = HttpRoutes(member, HealthChecks(member, loop.call_later, 7.0), run_inline)
         server = Server(unary=services, streams=streams, http1=ClientHttp(HttpAccess(), pages, gateway))

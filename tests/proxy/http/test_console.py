@@ -70,6 +70,7 @@ class HttpHarness:
             call_later=self.clock.call_later,
             run_in_thread=run_inline,
             message_bytes=1000,
+            json=orjson,
         )
         usage_endpoint = UsageEndpoint(self.callers, unary[RANGE], self.metrics, asyncio.run, self.now)
         access = HttpAccess(tls=True, default_headers=())

@@ -15,8 +15,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final
 
-import orjson
-
+from kvorum.base import compact_json
 from kvorum.base.cli.commands import (
     EXIT_BAD_ARGUMENTS,
     EXIT_BAD_FORMAT,
@@ -251,7 +250,7 @@ def _print_top(entries: Iterable[Entry], flags: ParsedFlags, is_json: bool) -> N
 
 def _print_json(lines: Iterable[Line]) -> None:
     for line in lines:
-        text = orjson.dumps(line).decode()
+        text = compact_json.dumps(line).decode()
         if not text.isprintable():  # only in a file that was edited
             import json
 

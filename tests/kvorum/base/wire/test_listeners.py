@@ -15,6 +15,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import grpc
+import orjson
 import pytest
 
 from kvorum.base.net.tcp_keepalive import DEAD_PEER_TIMEOUT_S, PROBE_INTERVAL_S
@@ -118,7 +119,7 @@ def test_A55_json_call_shows_its_certificate_but_has_no_name_for_authentication(
         stream.end(0, "")
 
     handlers = {"unary": {methods.RANGE: handle}, "streams": {methods.WATCH: open_stream}}
-    gateway = JsonGateway(**handlers, call_later=ignore, run_in_thread=ignore, message_bytes=100)
+    gateway = JsonGateway(**handlers, call_later=ignore, run_in_thread=ignore, message_bytes=100, json=orjson)
     site = SimpleNamespace(handle=lambda exchange: gateway.dispatch(Request(exchange)))
     context = server_context(files.server, files.server_key, client_ca=files.ca)
     with Serving(http1=site, http2=site, ssl=context) as serving:

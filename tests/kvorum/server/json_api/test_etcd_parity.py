@@ -45,6 +45,7 @@ class KvorumGateway:
             call_later=Clock().call_later,
             run_in_thread=run_inline,
             message_bytes=2 << 20,
+            json=orjson,
         )
 
     def close(self) -> None:

@@ -45,6 +45,7 @@ class GatewayHarness:
             message_bytes=MESSAGE_BYTES,
             uses_cert_auth=lambda: self.names_are_users,
             pool=self.pool,
+            json=orjson,
         )
         self.names_are_users = False
 
@@ -369,6 +370,7 @@ def test_every_unary_json_path_is_routed_to_its_rpc() -> None:
             call_later=Clock().call_later,
             run_in_thread=run_inline,
             message_bytes=MESSAGE_BYTES,
+            json=orjson,
         )
         exchange = FakeExchange("POST", http_path)
         request = HttpAccess().admit(exchange)

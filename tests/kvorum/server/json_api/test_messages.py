@@ -9,12 +9,25 @@ from google.protobuf.message import Message
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvorum.base import compact_json
 from kvorum.pb import mvcc_pb2, rpc_pb2
 from kvorum.pb.auth_pb2 import Permission
-from kvorum.server.json_api.messages import MAX_DEPTH, JsonError, decode, decode_bytes, encode, parse
+from kvorum.server.json_api import messages as json_messages
+from kvorum.server.json_api.messages import MAX_DEPTH, JsonError, decode, decode_bytes
 from tests.seeds import rounds
 
 pytestmark = pytest.mark.rounds
+
+
+def encode(message):
+    """The servers and kvorumctl use different libraries, which must agree."""
+    text = json_messages.encode(message, orjson)
+    assert json_messages.encode(message, compact_json) == text
+    return text
+
+
+def parse(text):
+    return json_messages.parse(text, orjson)
 
 
 def decode_json(text: str, message: Message) -> Any:

@@ -57,6 +57,7 @@ class GatewayHarness:
             call_later=self.clock.call_later,
             run_in_thread=run_inline,
             message_bytes=MESSAGE_BYTES,
+            json=orjson,
         )
 
     def handshake(

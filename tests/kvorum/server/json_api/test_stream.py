@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import orjson
 import pytest
 
 from kvorum import errors
@@ -57,6 +58,7 @@ class StreamHarness:
             run_in_thread=run_in_thread,
             message_bytes=MESSAGE_BYTES,
             pool=pool_on(),
+            json=orjson,
         )
         self.counts = gateway.routes[path]
         self.exchange = FakeExchange("POST", http_path, headers)
@@ -310,6 +312,7 @@ def test_service_can_reject_a_stream_when_it_is_opened() -> None:
         call_later=clock.call_later,
         run_in_thread=run_inline,
         message_bytes=MESSAGE_BYTES,
+        json=orjson,
     )
     gateway.handle(Request(exchange))
     assert (exchange.status, exchange.finished, service.events) == (503, True, [])

@@ -54,6 +54,7 @@ class Site:
             run_in_thread=lambda work, done: call_later(0.005, lambda: done(work())),
             message_bytes=1000,
             pool=self.pool,
+            json=orjson,
         )
 
     def _send_snapshot(self, _request):

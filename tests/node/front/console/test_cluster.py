@@ -61,7 +61,7 @@ class World:
 
     def show(self, since=0):
         pages = []
-        self.view.get_page(since, "", lambda page: pages.append(orjson.loads(page)))
+        self.view.get_page(since, "", lambda page: pages.append(orjson.loads(orjson.dumps(page))))
         return pages
 
 

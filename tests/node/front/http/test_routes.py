@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 
+import orjson
 import pytest
 
 from kvorum.node.flags.command_line import REDACTED
@@ -29,7 +30,12 @@ class World:
         self.member = FakeMember()
         self.pages = HttpRoutes(self.member, HealthChecks(self.member, self.clock.call_later, LIMIT_S), run_inline)
         gateway = JsonGateway(
-            unary={}, streams={}, call_later=self.clock.call_later, run_in_thread=run_inline, message_bytes=1000
+            unary={},
+            streams={},
+            call_later=self.clock.call_later,
+            run_in_thread=run_inline,
+            message_bytes=1000,
+            json=orjson,
         )
         self.client = ClientHttp(HttpAccess(), self.pages, gateway)
         self.metrics = MetricsHttp(self.pages)
