@@ -10,7 +10,6 @@ each host.
 
 import argparse
 import datetime
-import ipaddress
 import os
 import sys
 from collections.abc import Iterator, Sequence
@@ -18,13 +17,18 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey as PrivateKey
+
+if not __package__:  # It runs as a file, perhaps on a machine that has only kvorum's source.
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+
+from kvorum.base.net.certificates import KeyPair, common_name_in, hosts_of, new_key, new_key_pair, pem_of_key
+from kvorum.base.runtime.durable_files import durable_file, make_directories
 
 CA_NAME: Final = "ca"
 CA_VALIDITY_DAYS: Final = 3650
-SERVER, CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+CLOCK_SKEW: Final = datetime.timedelta(minutes=5)
 
 
 class CertificateError(Exception):
@@ -60,20 +64,22 @@ class CertificateAuthority:
     def __init__(self, folder: Path, validity: Validity) -> None:
         self._folder = folder
         self._validity = validity
-        self._key = _load_or_create_key(folder / f"{CA_NAME}.key")
+        key = _load_or_create_key(folder / f"{CA_NAME}.key")
         path = folder / f"{CA_NAME}.pem"
         existing = _read_certificate(path) if path.exists() else None
         # The CA must outlive its certificates. Renewing it with the same key and name keeps them valid.
         needed = datetime.timedelta(validity.days + validity.renew_days)
         self.outcome = "made" if existing is None else "valid"
         if existing is None or existing.not_valid_after_utc - validity.now < needed:
-            name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, f"kvorum {os.urandom(4).hex()}")])
+            name: str | x509.Name = f"kvorum {os.urandom(4).hex()}"
             if existing is not None:
                 name = existing.subject
                 self.outcome = "renewed: copy it to every host"
-            existing = self._sign(name, name, self._key.public_key(), (), max(CA_VALIDITY_DAYS, needed.days))
-            _write_atomically(path, existing.public_bytes(serialization.Encoding.PEM), 0o644)
-        self.certificate = existing
+            self._pair = self._sign(None, name, (), key, max(CA_VALIDITY_DAYS, needed.days))
+            _write(path, self._pair.certificate_pem, 0o644)
+        else:
+            self._pair = KeyPair(existing, key)
+        self.certificate = self._pair.certificate
 
     def ensure_certificate(self, spec: CertificateSpec) -> str:
         """Ensures that the certificate exists, is valid long enough and covers its hosts. Returns the outcome."""
@@ -88,13 +94,9 @@ class CertificateAuthority:
                 spec.name, tuple(dict.fromkeys((*hosts_of(existing), *spec.hosts))), _has_common_name(existing)
             )
         key = _load_or_create_key(self._folder / f"{spec.name}.key")
-        names = [x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "kvorum")]
-        if spec.has_common_name:
-            names.append(x509.NameAttribute(x509.NameOID.COMMON_NAME, spec.name))
-        certificate = self._sign(
-            x509.Name(names), self.certificate.subject, key.public_key(), spec.hosts, self._validity.days
-        )
-        _write_atomically(path, certificate.public_bytes(serialization.Encoding.PEM), 0o644)
+        common_name = spec.name if spec.has_common_name else ""
+        pair = self._sign(self._pair, common_name, spec.hosts, key, self._validity.days)
+        _write(path, pair.certificate_pem, 0o644)
         return outcome
 
     def issued(self) -> Iterator[CertificateSpec]:
@@ -106,77 +108,27 @@ class CertificateAuthority:
                     yield CertificateSpec(path.stem, hosts_of(existing), _has_common_name(existing))
 
     def _sign(
-        self, subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, hosts: Sequence[str], days: int
-    ) -> x509.Certificate:
-        """Issues a certificate: for server and client use with `hosts`, else client only; a CA if self-issued."""
-        is_ca = subject == issuer
-        builder = (
-            x509.CertificateBuilder()
-            .subject_name(subject)
-            .issuer_name(issuer)
-            .public_key(key)
-            .serial_number(x509.random_serial_number())
-            .not_valid_before(self._validity.now - datetime.timedelta(minutes=5))  # allows for clock skew
-            .not_valid_after(self._validity.now + datetime.timedelta(days))
-            .add_extension(x509.BasicConstraints(ca=is_ca, path_length=0 if is_ca else None), critical=True)
-            .add_extension(key_usage(is_ca), critical=True)
-            .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
-            .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
-        )
-        if not is_ca:
-            usages = [SERVER, CLIENT] if hosts else [CLIENT]
-            builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        if hosts:
-            builder = builder.add_extension(
-                x509.SubjectAlternativeName(list(map(_general_name, hosts))), critical=False
-            )
-        return builder.sign(self._key, hashes.SHA256())
-
-
-def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    try:
-        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        return ()
-    return tuple(str(name.value) for name in names)
+        self, issuer: KeyPair | None, name: str | x509.Name, hosts: Sequence[str], key: PrivateKey, days: int
+    ) -> KeyPair:
+        start = self._validity.now - CLOCK_SKEW
+        expiry = self._validity.now + datetime.timedelta(days)
+        return new_key_pair(issuer, name, hosts, start.timestamp(), expiry.timestamp(), key=key)
 
 
 def _has_common_name(certificate: x509.Certificate) -> bool:
-    return bool(certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME))
+    return bool(common_name_in(certificate.subject))
 
 
-def _general_name(host: str) -> x509.GeneralName:
-    try:
-        return x509.IPAddress(ipaddress.ip_address(host))
-    except ValueError:
-        return x509.DNSName(host)
-
-
-def key_usage(is_ca: bool) -> x509.KeyUsage:
-    return x509.KeyUsage(
-        digital_signature=True,
-        key_cert_sign=is_ca,
-        crl_sign=is_ca,
-        content_commitment=False,
-        key_encipherment=False,
-        data_encipherment=False,
-        key_agreement=False,
-        encipher_only=False,
-        decipher_only=False,
-    )
-
-
-def _load_or_create_key(path: Path) -> ec.EllipticCurvePrivateKey:
+def _load_or_create_key(path: Path) -> PrivateKey:
     if not path.exists():
-        key = ec.generate_private_key(ec.SECP256R1())
-        pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-        _write_atomically(path, key.private_bytes(pem, pkcs8, serialization.NoEncryption()), 0o600)
+        key = new_key()
+        _write(path, pem_of_key(key), 0o600)
         return key
     try:
         loaded = serialization.load_pem_private_key(path.read_bytes(), None)
     except (ValueError, TypeError) as error:
         raise CertificateError(f"{path} contains no usable private key: {error}") from None
-    if not isinstance(loaded, ec.EllipticCurvePrivateKey):
+    if not isinstance(loaded, PrivateKey):
         raise CertificateError(f"{path} was not created by this command")
     return loaded
 
@@ -188,26 +140,10 @@ def _read_certificate(path: Path) -> x509.Certificate:
         raise CertificateError(f"{path} contains no certificate: {error}") from None
 
 
-def _write_atomically(path: Path, data: bytes, mode: int) -> None:
+def _write(path: Path, text: str, mode: int) -> None:
     """Writes atomically and durably; a replaced file keeps its owner and permissions."""
-    temporary = path.with_name(path.name + ".tmp")
-    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode), "wb") as file:
-        if path.exists():
-            status = path.stat()
-            os.fchown(file.fileno(), status.st_uid, status.st_gid)
-            os.fchmod(file.fileno(), status.st_mode & 0o777)
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    temporary.rename(path)
-    # This script also runs where kvorum is not installed. The folder and its parents may be new too.
-    for directory in path.resolve().parents:
-        if os.access(directory, os.R_OK | os.W_OK) and directory.stat().st_dev == path.stat().st_dev:
-            descriptor = os.open(directory, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+    with durable_file(path, mode, keep_permissions=True) as file:
+        file.write(text.encode())
 
 
 def ensure_certificates(
@@ -217,7 +153,7 @@ def ensure_certificates(
 
     Returns (name, outcome, expiry) for each. Raises CertificateError or OSError.
     """
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directories(folder)
     ca = CertificateAuthority(folder, validity)
     results = [(CA_NAME, ca.outcome, ca.certificate.not_valid_after_utc)]
     requested = {spec.name: spec for spec in specs}

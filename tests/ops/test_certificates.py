@@ -6,10 +6,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import cryptography
 import pytest
 from cryptography import x509
 
-from ops.certificates import CertificateError, CertificateSpec, Validity, ensure_certificates, hosts_of
+from kvorum.base.net.certificates import hosts_of, new_key_pair
+from ops.certificates import CertificateError, CertificateSpec, Validity, ensure_certificates
+from tests.tiers import ROOT
 from tests.waiting import DEADLINE_S
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -84,6 +87,25 @@ def test_renewed_ca_still_validates_earlier_certificates(tmp_path: Path) -> None
     assert provide_at(tmp_path, days_later=3300)["ca"].startswith("renewed")
     assert certificate(tmp_path / "ca.pem").subject == old.subject
     assert openssl_accepts(tmp_path, "infra0", "sslserver", days_later=3301)
+
+
+def test_ca_with_only_a_common_name_keeps_its_subject_when_it_is_renewed(tmp_path: Path) -> None:
+    subject = x509.Name.from_rfc4514_string("CN=kvorum 0123abcd")
+    ca = new_key_pair(None, subject, (), NOW.timestamp(), NOW.timestamp() + 86_400)
+    (tmp_path / "ca.pem").write_text(ca.certificate_pem)
+    (tmp_path / "ca.key").write_text(ca.key_pem)
+    assert provide_at(tmp_path, MEMBER)["ca"].startswith("renewed")
+    assert certificate(tmp_path / "ca.pem").subject == subject
+    certificate(tmp_path / "infra0.pem").verify_directly_issued_by(ca.certificate)
+
+
+@pytest.mark.real_exec
+def test_file_runs_where_kvorum_is_not_installed(tmp_path: Path) -> None:
+    """Without `site`, Python reads no `.pth` file, and so does not find the editable installation."""
+    environment = {"PYTHONPATH": str(Path(cryptography.__file__).parents[1])}
+    command = [sys.executable, "-S", ROOT / "ops/certificates.py", "pki", "infra0=127.0.0.1"]
+    subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, timeout=DEADLINE_S, check=True)
+    assert hosts_of(certificate(tmp_path / "pki/infra0.pem")) == ("127.0.0.1",)
 
 
 def test_invalid_key_file_fails_and_is_not_overwritten(tmp_path: Path) -> None:

@@ -28,17 +28,25 @@ class KeyPair(NamedTuple):
 
     @property
     def key_pem(self) -> str:
-        pem, pkcs8 = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-        return self.key.private_bytes(pem, pkcs8, serialization.NoEncryption()).decode()
+        return pem_of_key(self.key)
 
     @property
     def expiry_s(self) -> float:
         return self.certificate.not_valid_after_utc.timestamp()
 
 
+def new_key() -> ec.EllipticCurvePrivateKey:
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def pem_of_key(key: ec.EllipticCurvePrivateKey) -> str:
+    encryption = serialization.NoEncryption()
+    return key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption).decode()
+
+
 def new_key_pair(
     issuer: KeyPair | None,
-    common_name: str,
+    name: str | x509.Name,
     hosts: Sequence[str],
     start_s: float,
     expiry_s: float,
@@ -48,14 +56,13 @@ def new_key_pair(
 ) -> KeyPair:
     """A new key with its certificate, which is a self-signed CA if there is no issuer.
 
+    `name` is the common name, which may be empty, or the whole subject.
+
     An issued certificate is valid for a server only if it has hosts. Otherwise a client could pose as the server that
     its common name spells. `mark` is a URI for its alternative names, and `key` replaces the new key.
     """
-    key = key or ec.generate_private_key(ec.SECP256R1())
-    attributes = [x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "kvorum")]
-    if common_name:
-        attributes.append(x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name))
-    subject = x509.Name(attributes)
+    key = key or new_key()
+    subject = name if isinstance(name, x509.Name) else _subject_with(name)
     is_ca = issuer is None
     signing_key = issuer.key if issuer else key
     key_usage = x509.KeyUsage(
@@ -88,6 +95,13 @@ def new_key_pair(
     if names := [*map(_alternative_name, hosts), *([x509.UniformResourceIdentifier(mark)] if mark else [])]:
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     return KeyPair(builder.sign(signing_key, hashes.SHA256()), key)
+
+
+def _subject_with(common_name: str) -> x509.Name:
+    attributes = [x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "kvorum")]
+    if common_name:
+        attributes.append(x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name))
+    return x509.Name(attributes)
 
 
 def marks_of(certificate: x509.Certificate) -> tuple[str, TenantMark | None]:

@@ -12,7 +12,18 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from kvorum.node.config import PeerTls, TlsVersion
-from ops.certificates import key_usage
+
+CA_KEY_USAGE = x509.KeyUsage(
+    digital_signature=True,
+    key_cert_sign=True,
+    crl_sign=True,
+    content_commitment=False,
+    key_encipherment=False,
+    data_encipherment=False,
+    key_agreement=False,
+    encipher_only=False,
+    decipher_only=False,
+)
 
 
 @dataclass(frozen=True)
@@ -70,7 +81,7 @@ class Authority:
             signer = x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
             builder = builder.add_extension(own, critical=False).add_extension(signer, critical=False)
             if is_authority:
-                builder = builder.add_extension(key_usage(is_ca=True), critical=True)
+                builder = builder.add_extension(CA_KEY_USAGE, critical=True)
         if hosts:
             builder = builder.add_extension(
                 x509.SubjectAlternativeName([_host(host) for host in hosts]), critical=False
