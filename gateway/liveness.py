@@ -49,7 +49,8 @@ class _Link:
         self._readers[sock.fileno()] = partial(_read, sock, on_input)
 
     def close(self) -> None:
-        sock, self.sock, self.deadline_s = self.sock, None, math.inf
+        sock, self.sock = self.sock, None
+        self.deadline_s = math.inf
         if sock is not None:
             if self._readers.pop(sock.fileno(), None) is not None:
                 self._epoll.unregister(sock.fileno())
@@ -84,8 +85,8 @@ class LivenessProbes:
         self._monitor = monitor
         self._dialer = dialer
         self._now = now
-        self._pings, self._probe = _Link(epoll, readers, dialer), _Link(epoll, readers, dialer)
-        self._request = ping.CAPACITY_PING
+        self._pings = _Link(epoll, readers, dialer)
+        self._probe = _Link(epoll, readers, dialer)
         self._backoff_s = 0.0
         self._ping_again_at_s = -math.inf
 
@@ -118,7 +119,8 @@ class LivenessProbes:
         """The next ping uses a new connection. After a partition, the kernel would back off on the old one."""
         self._pings.close()
         self._target.is_ready = None
-        self._request, self._backoff_s, self._ping_again_at_s = ping.CAPACITY_PING, 0.0, -math.inf
+        self._backoff_s = 0.0
+        self._ping_again_at_s = -math.inf
 
     def close(self) -> None:
         self._pings.close()
@@ -126,7 +128,8 @@ class LivenessProbes:
 
     def on_dial_failed(self, code: int) -> None:
         """Reports the errno of a probe's or a client's dial."""
-        target, error = self._target, dial_error_text(self._target.address, self._port, code)
+        target = self._target
+        error = dial_error_text(target.address, self._port, code)
         if code in EXHAUSTION_ERRNOS:
             target.unanswered_ticks = 0  # the server has had no chance to respond
         elif code == errno.ETIMEDOUT:
@@ -146,18 +149,16 @@ class LivenessProbes:
         try:
             if self._pings.sock is None:
                 self._pings.attach(sock, self._on_ping_input)
-            sock.send(self._request)
+            sock.send(ping.CAPACITY_PING)
         except OSError:
             self._on_ping_input(b"")
 
     def _on_ping_input(self, data: bytes) -> None:
         if data in (ping.READY, ping.NOT_READY, ping.FULL):
-            self._pings.deadline_s, self._backoff_s = math.inf, 0.0
+            self._pings.deadline_s = math.inf
+            self._backoff_s = 0.0
             self._monitor.on_ping_response(self._target, data != ping.NOT_READY, data == ping.FULL)
         else:
-            # An older server knows only the plain ping. One that closes a working connection may be upgrading.
-            is_older = self._request == ping.CAPACITY_PING and self._target.is_ready is None
-            self._request = ping.PING if is_older else ping.CAPACITY_PING
             self._pings.close()
             self._target.is_ready = None
             self._ping_again_at_s = self._now() + self._backoff_s

@@ -9,9 +9,9 @@ from tests.waiting import wait_for
 pytestmark = [pytest.mark.live, pytest.mark.slow, kvorum_only]
 
 
-def report(member, pong, request=ping.CAPACITY_PING, pings=2):
+def report(member, pong, pings=2):
     """Returns when the gateway has read the response, which its next ping proves."""
-    member.pongs = {request: pong}
+    member.pongs = {ping.CAPACITY_PING: pong}
     expected = member.pings + pings + 1
     wait_for(lambda: member.pings >= expected)
 
@@ -58,12 +58,12 @@ def test_full_member_keeps_its_connections_and_gets_new_ones_only_without_a_heal
         assert echoes(one) and echoes(other)
 
 
-def test_gateway_uses_the_plain_ping_until_an_older_member_is_upgraded(tmp_path):
+def test_gateway_pings_a_server_again_that_has_rejected_pings(tmp_path):
     with (
         Backend() as member,
         GatewayProcess(tmp_path, f"--endpoints={member.address}") as gateway,
         gateway.connect() as connection,
     ):
-        report(member, ping.READY, ping.PING)
-        report(member, ping.READY, ping.CAPACITY_PING)
+        assert echoes(connection)
+        report(member, ping.READY)
         assert echoes(connection)
