@@ -104,7 +104,10 @@ def own_quota_step(member: Facts, members: Sequence[Facts]) -> str | None:
 
 
 def _setting_of(member: Facts, name: str) -> Setting | None:
-    """etcd and earlier releases report only their quota, and not its source."""
+    """Returns the member's value of a setting with its source, or None if it reports none.
+
+    A quota has the source "unknown" at etcd and earlier releases, which report no settings.
+    """
     if name == QUOTA and not member.settings and member.quota_bytes:
         return Setting(format_quota(member.quota_bytes), "unknown")
     return member.settings.get(name)

@@ -278,7 +278,7 @@ class Sender:
         self._mark_dirty()
 
     def _remove_stream(self, stream: Any) -> None:
-        """Also drops its queued data."""
+        """Forgets the stream, and drops the data that it has queued."""
         stream_id = stream.id
         self.streams.pop(stream_id, None)
         if stream.queue is not None:

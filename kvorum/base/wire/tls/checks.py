@@ -40,7 +40,10 @@ def find_problems(
 def warn_if_unusable(
     log: Log, purpose: Purpose, certificate: OptionalFile, key: OptionalFile, ca: OptionalFile
 ) -> None:
-    """It is no error, because Go's clients and etcd accept such a certificate."""
+    """Logs a warning if kvorum's other side will reject the certificate for this purpose.
+
+    That is no error, because Go's clients and etcd accept such a certificate.
+    """
     if problem := known_problem(purpose, certificate, key, ca):
         log.warn(UNUSABLE_CERTIFICATE, file=os.fspath(certificate or ""), used_as=purpose.name, error=problem)
 

@@ -188,7 +188,7 @@ class Acceptor:
         self._transports.close_when_empty()
 
     def abort(self) -> None:
-        """Also drops the established connections."""
+        """Stops accepting, and drops all established connections."""
         self.close()
         for transport in self._transports.open:
             transport.abort()

@@ -36,7 +36,10 @@ def upload_state(transport: asyncio.BaseTransport) -> tuple[int, int]:
 
 
 def discard_output_on_close(transport: asyncio.BaseTransport) -> None:
-    """Otherwise the kernel retransmits for minutes, and a write that has long failed arrives when a partition ends."""
+    """Makes closing the socket reset the connection, and drop its unsent data.
+
+    Otherwise the kernel retransmits for minutes, and a write that has long failed arrives when a partition ends.
+    """
     sock: socket.socket | None = transport.get_extra_info("socket")
     if sock is not None:
         with contextlib.suppress(OSError):  # the socket is already closed or reset
