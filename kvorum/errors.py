@@ -143,6 +143,12 @@ IS_IMPORTING: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the
 NO_KEYSPACE: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: no keyspace has this ID and epoch")
 MEMBER_WAITING: Final = "kvorum: the member is waiting: "
 """Begins the text of UNAVAILABLE from a member with --join that is not in a cluster. The reason follows."""
+MEMBERS_MUST_RESPOND: Final = "every listed member must respond"
+"""In the text of UNAVAILABLE from a waiting member that cannot reach another one of its list."""
+NEEDS_UPGRADE: Final = "requires an upgrade of"
+"""In the text of FAILED_PRECONDITION for a request that some members do not support yet. Their names follow."""
+IDENTITY_TAKEN: Final = 'kvorum: keyspace "{keyspace}" has the {identity}'
+"""The text of FAILED_PRECONDITION for a common name or authority that another keyspace has."""
 NOT_ACTIVE: Final = frozenset({IS_REPLICA, IS_FROZEN, IS_RETIRED, IS_IMPORTING, NO_KEYSPACE})
 """The request had no effect, so even a write can be retried at the active copy."""
 

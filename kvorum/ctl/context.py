@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import re
 import secrets
 import signal
 import socket
@@ -27,13 +26,12 @@ from kvorum.base.runtime.exit import failure_code, is_permanent
 from kvorum.base.runtime.platforms import signal_handler
 from kvorum.base.runtime.signals import ignore_hangup
 from kvorum.base.sizes import parse_size
-from kvorum.base.telemetry.streams import PRIORITY_ERROR, PRIORITY_INFO, PRIORITY_WARNING, is_journal
 from kvorum.ctl.session import Session, client_kwargs, create_client
 from kvorum.ctl.setting_values import UNLIKELY_HOURS, is_bare_retention, parse_retention
 from kvorum.ctl.settings import Tls, parse_user, reject_keyspace
 from kvorum.ctl.slips import value_warnings
+from kvorum.ctl.stderr import CLEAR_LINE, cluster_tls_hint, log
 from kvorum.ctl.text import stdin
-from kvorum.ctl.tls_hints import tls_hint
 from kvorum.pb.operator_pb2 import Settings
 from kvorum.tools.replication.pipeline import SHARED_WINDOW_BYTES
 from kvorum.tools.source.catalog import CatalogClient
@@ -52,30 +50,6 @@ SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 REDRAW_S: Final = 0.5
 LOG_PROGRESS_S: Final = 30.0
 
-_CLEAR_LINE: Final = "\r\x1b[K"
-
-_WARNING: Final = re.compile(
-    r"(\S+: )?(Warning|Retrying|Cannot|Not followed|Seeding again|Pruning skips|The replica is unavailable)"
-)
-
-
-def journal_priority(text: str) -> int:
-    """These lines have no level, so their first words decide. A keyspace's name may precede those."""
-    if text.startswith("The store is full"):
-        return PRIORITY_ERROR
-    return PRIORITY_WARNING if _WARNING.match(text) else PRIORITY_INFO
-
-
-def log(text: str) -> None:
-    if "Retrying: " in text and (hint := _tls_hint(text)):
-        text = f"{text}. {hint}"
-    if is_journal(2):
-        priority = journal_priority(text)
-        text = "\n".join(f"<{priority}>{line}" for line in text.split("\n"))
-    if supports_escapes(sys.stderr):
-        text = _CLEAR_LINE + text
-    print(text, file=sys.stderr, flush=True)
-
 
 def now_ms() -> int:
     return time.time_ns() // 1_000_000
@@ -91,7 +65,7 @@ class OperatorContext:
             name=f"{socket.gethostname()}, pid {os.getpid()}",
             now_ms=now_ms,
             new_id=lambda: secrets.randbits(63) or 1,
-            log=log,
+            write=log.write,
         )
         role = "target" if "source" in self.flags.definitions else "cluster"
         self.keyspaces = CatalogClient(self._connect(role, session.cluster_client_kwargs), self.host)
@@ -135,7 +109,7 @@ class OperatorContext:
         if current.retention_revisions and self.session.command.name == "update":
             raise CommandFailed(f"{flag} is ambiguous: the keyspace compacts by revision", EXIT_BAD_ARGUMENTS, forms)
         if current.retention_revisions or float(number) >= UNLIKELY_HOURS:
-            log(f"Warning: {flag} means {number} hours. {forms}")
+            log.warn(f"Warning: {flag} means {number} hours. {forms}")
 
     @property
     def freeze_timeout_s(self) -> float:
@@ -168,7 +142,7 @@ class OperatorContext:
             raise CommandFailed(f"cannot listen on {address}: {format_os_error(error)}") from None
 
     async def confirm(self, warning: str) -> None:
-        log(warning)
+        log.info(warning)
         if not self.flags["yes"] and not await prompt_yes_no('Type "yes" to continue: '):
             raise CommandFailed("not confirmed; nothing was changed")
 
@@ -205,12 +179,12 @@ def operator_command(body: Callable[[OperatorContext], Coroutine[Any, Any, None]
         session = Session(invocation)
         session.check_format()
         for warning in value_warnings(session.flags):
-            log(warning)
+            log.warn(warning)
         try:
             asyncio.run(supervise(OperatorContext(session, group)))
         except ReplicationError as error:
             if group != "replica" or not isinstance(error, Diverged | WrongRole):
-                raise CommandFailed(str(error), hint=_tls_hint(str(error))) from None
+                raise CommandFailed(str(error), hint=cluster_tls_hint(str(error))) from None
             hint = "Check --source, or seed the replica again from a new snapshot."
             raise CommandFailed(str(error), EXIT_RESEED, hint if isinstance(error, Diverged) else "") from None
 
@@ -233,11 +207,6 @@ def _run_as_service(command: Callable[[Invocation], None], invocation: Invocatio
         if (code := failure_code(permanent=False)) == EXIT_FAILED:
             raise
         raise CommandFailed("".join(traceback.format_exception(error)).rstrip(), code) from None
-
-
-def _tls_hint(error: str) -> str:
-    """A cluster's error starts with its role. The TLS flags have no effect on other errors, such as a bucket's."""
-    return tls_hint(error) if re.search(r"\b(source|target|cluster) \S+: ", error) else ""
 
 
 async def prompt_yes_no(prompt: str) -> bool:
@@ -263,9 +232,9 @@ async def show_status(status: Callable[[], str]) -> NoReturn:
         await asyncio.sleep(REDRAW_S if on_terminal else LOG_PROGRESS_S)
         if text := status():
             if on_terminal:
-                print(_CLEAR_LINE + text, end="", file=sys.stderr, flush=True)
+                print(CLEAR_LINE + text, end="", file=sys.stderr, flush=True)
             else:
-                log(text)
+                log.info(text)
 
 
 @contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing
 from functools import partial
@@ -12,21 +11,15 @@ from typing import Final, cast
 
 from google.protobuf.message import Message
 
-from kvorum import AsyncClient, Busy, Compacted, EtcdError, NoSpace, Timeout, Unavailable, errors
-from kvorum.base.backoff import Backoff
+from kvorum import AsyncClient, Compacted, EtcdError, Timeout
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.protocol.ranges import end_of_prefix
-from kvorum.base.tenancy.limit_errors import names_rate_limit
 from kvorum.client import api
+from kvorum.client.retry_loop import FAIL_FAST, LONG_JOB, Attempts, Policy, with_retries
 from kvorum.ctl.session import argument_bytes
 from kvorum.errors import Code
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeStreamResponse
-
-OUTAGE_S: Final = 30.0
-BACKOFF: Final = Backoff(0.05, 1.0)
-RETRY_DELAY_S: Final = 0.5
-"""The pause between the retries of a command that waits out any outage."""
 
 MAX_IN_FLIGHT: Final = 64
 
@@ -40,59 +33,11 @@ BATCH_KEYS: Final = 1000
 BATCH_BYTES: Final = 4 << 20
 
 
-class Retries:
-    """The pauses between the attempts at one call. A rate limit is waited out, and an outage for `outage_s`."""
-
-    def __init__(self, outage_s: float = OUTAGE_S) -> None:
-        self._outage_s = outage_s
-        self._give_up_at: float | None = None
-        self._delay_s = 0.0
-
-    async def wait(self, error: EtcdError) -> None:
-        """Raises the error unless another attempt may succeed."""
-        if not _is_rate_limit(error):
-            self._give_up_at = self._give_up_at or time.monotonic() + self._outage_s
-            if not _is_transient(error) or time.monotonic() >= self._give_up_at:
-                raise error
-        self._delay_s = BACKOFF.after(self._delay_s)
-        await asyncio.sleep(self._delay_s)
-
-
-def _is_rate_limit(error: EtcdError) -> bool:
-    return isinstance(error, Busy) and names_rate_limit(error.message)
-
-
-def _is_transient(error: EtcdError) -> bool:
-    return (
-        isinstance(error, Unavailable | Timeout)
-        or error.message == errors.REQUEST_TOO_MANY_REQUESTS.message
-        or (error.maybe_applied and not isinstance(error, NoSpace))
-    )
-
-
-async def _wait_out_any_outage(error: EtcdError) -> None:
-    """The retry policy of a command that runs until it is stopped, such as `make-mirror`."""
-    if not (isinstance(error, Unavailable | Timeout) or _is_rate_limit(error)):
-        raise error
-    await asyncio.sleep(RETRY_DELAY_S)
-
-
-async def with_retries[T](
-    request: Callable[[], Awaitable[T]], policy: Callable[[EtcdError], Awaitable[None]] = _wait_out_any_outage
-) -> T:
-    """Makes an idempotent request until it succeeds. After each error, `policy` either pauses or raises it."""
-    while True:
-        try:
-            return await request()
-        except EtcdError as error:
-            await policy(error)
-
-
 async def call[Q: Message, R: Message](
-    client: AsyncClient, method: api.Method[Q, R], request: Q, outage_s: float = OUTAGE_S
+    client: AsyncClient, method: api.Method[Q, R], request: Q, policy: Policy = LONG_JOB
 ) -> R:
-    """Sends a request that is safe to repeat. A command's first call has no `outage_s`, so that it fails fast."""
-    return await with_retries(lambda: client.call(method, request), Retries(outage_s).wait)
+    """Sends a request that is safe to repeat. A command's first call has the policy FAIL_FAST."""
+    return await with_retries(lambda: client.call(method, request), policy)
 
 
 async def map_concurrently[K, T](request: Callable[[K], Awaitable[T]], items: Iterable[K]) -> AsyncIterator[T]:
@@ -112,20 +57,24 @@ async def read_range(
     """
     request = RangeRequest(key=key, range_end=range_end, revision=revision)
     read = _stream if range_end else _pages
-    retries = Retries()
+    attempts = Attempts(LONG_JOB)
     while True:
         try:
             async with aclosing(read(client, request)) as chunks:
                 async for chunk in chunks:
                     if chunk:
-                        request.key, retries = chunk[-1].key + b"\0", Retries()
+                        request.key = chunk[-1].key + b"\0"
+                        attempts = Attempts(LONG_JOB)
                         yield chunk
             return
         except EtcdError as error:
             if error.code == Code.UNIMPLEMENTED and read is _stream:
                 read = _pages
             elif revision or not isinstance(error, Compacted):  # a stream stays at the revision of its start
-                await retries.wait(error)
+                pause_s = attempts.pause_after(error)
+                if pause_s is None:
+                    raise
+                await asyncio.sleep(pause_s)
 
 
 async def _stream(client: AsyncClient, request: RangeRequest) -> AsyncGenerator[Sequence[KeyValue]]:
@@ -162,7 +111,7 @@ async def delete_in_batches(client: AsyncClient, prefix: str, value_bytes: int) 
     limit = max(1, min(BATCH_KEYS, BATCH_BYTES // max(1, value_bytes)))
 
     async def when_admitted[T](request: Callable[[], Awaitable[T]]) -> T:
-        return await with_retries(request, Retries(outage_s=0).wait)
+        return await with_retries(request, FAIL_FAST)
 
     with ProgressBar("deleting", 0) as progress:
         while (

@@ -6,6 +6,7 @@ for 20 s. This module deletes nothing itself.
 """
 
 import time
+from functools import partial
 from typing import Final
 
 from google.protobuf.message import Message
@@ -13,11 +14,10 @@ from google.protobuf.message import Message
 from kvorum.client.aio import AsyncClient, client_from_core
 from kvorum.client.api import Method
 from kvorum.client.core import Core
-from kvorum.client.exceptions import Busy, EtcdError
 from kvorum.client.factory import create_core
 from kvorum.client.interfaces import Timeout
 from kvorum.client.layers.base import CoreLayer
-from kvorum.client.retry import CALL_BACKOFF
+from kvorum.client.retry_loop import LOAD_TEST, with_retries
 from kvorum.locust.settings import Target
 
 _TIMEOUT_S: Final = 10.0
@@ -34,19 +34,15 @@ class _RetryingCore(CoreLayer):
     async def call[Q: Message, R: Message](
         self, method: Method[Q, R], request: Q, *, endpoint: str | None = None, timeout: Timeout = ...
     ) -> R:
-        started_at, backoff_s = time.monotonic(), 0.0
-        while True:
-            try:
-                reply = await super().call(method, request, endpoint=endpoint, timeout=timeout)
-            except EtcdError as error:
-                has_time = time.monotonic() < max(started_at, self._succeeded_at) + _GIVE_UP_S
-                if not has_time or not (isinstance(error, Busy) or error.maybe_applied):
-                    raise
-            else:
-                self._succeeded_at = time.monotonic()
-                return reply
-            backoff_s = CALL_BACKOFF.after(backoff_s)
-            await self.sleep_with_jitter(backoff_s)
+        started_at = time.monotonic()
+
+        def is_expired() -> bool:
+            return time.monotonic() >= max(started_at, self._succeeded_at) + _GIVE_UP_S
+
+        call = partial(super().call, method, request, endpoint=endpoint, timeout=timeout)
+        reply = await with_retries(call, LOAD_TEST, is_expired=is_expired, sleep=self.sleep_with_jitter)
+        self._succeeded_at = time.monotonic()
+        return reply
 
     async def close(self) -> None:
         await self._wrapped.close()

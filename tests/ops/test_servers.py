@@ -15,7 +15,6 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvorum import Client
 from kvorum.base.runtime.exit import TEMPORARY_CODE_VARIABLE
-from kvorum.ctl.context import journal_priority
 from loadtest.harness import processes
 from loadtest.harness.launcher import Port, wait_until
 from ops.container import check_health
@@ -162,11 +161,6 @@ def test_proxies_survive_sighup_from_their_first_log_line(
             service.process.terminate()
             assert service.process.wait(TIMEOUT_S) == -signal.SIGTERM
             assert "<3>" not in service.output
-
-
-def test_lines_of_backup_and_replicator_have_priorities() -> None:
-    lines = ("The store is full, and has no reserve left", "Warning: x", "shop: Retrying: x", "Uploaded a base")
-    assert list(map(journal_priority, lines)) == [3, 4, 4, 6]
 
 
 def test_backup_follow_survives_sighup(member: tuple[Service, int], tmp_path: Path) -> None:

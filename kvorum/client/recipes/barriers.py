@@ -13,7 +13,7 @@ from kvorum.client.interfaces import Timeout
 from kvorum.client.interrupts import Undo
 from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Delete, Get, Put, Txn, missing
-from kvorum.client.recipes.driver import call_with_retries, first_event
+from kvorum.client.recipes.driver import call_idempotent, first_event
 from kvorum.client.recipes.protocol import NextEvent
 from kvorum.client.requests import key_range_of, range_request
 from kvorum.client.values import KeyValue, Text, to_bytes
@@ -91,7 +91,7 @@ class AsyncDoubleBarrier(forks.Checked):
             if (await self._core.call(api.TXN, txn.to_request())).succeeded:
                 break
             timestamp_ns += 1
-        reply = await call_with_retries(self._core, api.RANGE, _range_oldest_first(waiters))
+        reply = await call_idempotent(self._core, api.RANGE, _range_oldest_first(waiters))
         keys = [kv.key for kv in reply.kvs]
         if key not in keys:
             raise LockLost(_KEY_DELETED)
@@ -116,7 +116,7 @@ class AsyncDoubleBarrier(forks.Checked):
             if events and events[0].kv.key == ready:
                 return
             # The key was deleted or the history is unavailable, so the current keys decide.
-            reply = await call_with_retries(self._core, api.TXN, Txn([], [Get(key), Get(ready)]).to_request())
+            reply = await call_idempotent(self._core, api.TXN, Txn([], [Get(key), Get(ready)]).to_request())
             own, written = (response.response_range.kvs for response in reply.responses)
             if not own:
                 raise LockLost(_KEY_DELETED)

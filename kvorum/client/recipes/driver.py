@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -11,10 +12,10 @@ from google.protobuf.message import Message
 from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.core import Core
-from kvorum.client.exceptions import Busy, Compacted, EtcdError, LockTimeout, Timeout, Unavailable
+from kvorum.client.exceptions import Busy, Compacted, EtcdError, LockTimeout
 from kvorum.client.layers.base import CoreLayer
 from kvorum.client.recipes.protocol import NextEvent, Notify, Stepper, Steps
-from kvorum.client.retry import CALL_BACKOFF
+from kvorum.client.retry_loop import RECIPE, with_retries
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import ApiError, Code, Status
 from kvorum.pb import rpc_pb2 as rpc
@@ -39,7 +40,7 @@ async def run_recipe[T](core: Core, steps: Steps[T], deadline_at: float | None =
                 raise LockTimeout("timed out waiting for the current holder", Code.DEADLINE_EXCEEDED) from None
         elif not isinstance(step, Notify):
             try:
-                recipe.outcome = await call_with_retries(core, _METHODS[type(step)], step, deadline_at)
+                recipe.outcome = await call_idempotent(core, _METHODS[type(step)], step, deadline_at)
             except Busy:
                 raise
             except EtcdError as error:
@@ -47,26 +48,18 @@ async def run_recipe[T](core: Core, steps: Steps[T], deadline_at: float | None =
     return recipe.result
 
 
-async def call_with_retries(
-    core: Core, method: Method[Any, Any], request: Any, deadline_at: float | None = None
-) -> Any:
+async def call_idempotent(core: Core, method: Method[Any, Any], request: Any, deadline_at: float | None = None) -> Any:
     """Send a recipe's request, with retries. These requests are guarded, and so idempotent."""
-    backoff_s = 0.0
-    while True:
-        try:
-            return await core.call(method, request)
-        except Unavailable, Timeout, Busy:
-            if deadline_at is not None and time.monotonic() >= deadline_at:
-                raise
-        backoff_s = CALL_BACKOFF.after(backoff_s)
-        await core.sleep_with_jitter(backoff_s)
+    is_expired = None if deadline_at is None else lambda: time.monotonic() >= deadline_at
+    call = partial(core.call, method, request)
+    return await with_retries(call, RECIPE, is_expired=is_expired, sleep=core.sleep_with_jitter)
 
 
 class RetryingReads(CoreLayer):
     """Retries each page of a list. Starting over at a rate limit, a long list would never finish."""
 
     async def call(self, method: Method[Any, Any], request: Any, **_options: Any) -> Any:
-        return await call_with_retries(self._wrapped, method, request)
+        return await call_idempotent(self._wrapped, method, request)
 
 
 async def first_event(core: Core, step: NextEvent) -> rpc.WatchResponse:

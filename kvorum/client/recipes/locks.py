@@ -25,7 +25,7 @@ from kvorum.client.interrupts import Undo
 from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Condition, Key, Put, Txn
 from kvorum.client.recipes import protocol
-from kvorum.client.recipes.driver import call_with_retries, first_event, run_recipe
+from kvorum.client.recipes.driver import call_idempotent, first_event, run_recipe
 from kvorum.client.recipes.protocol import NextEvent, QueueEntry, Steps
 from kvorum.client.recipes.tenures import Tenure, Tenures
 from kvorum.client.requests import key_range_of, range_request
@@ -319,4 +319,4 @@ async def leaders(core: Core, name: Text) -> AsyncGenerator[KeyValue]:
         elif isinstance(step, NextEvent):
             recipe.outcome = await first_event(core, step)
         else:
-            recipe.outcome = await call_with_retries(core, api.RANGE, step)
+            recipe.outcome = await call_idempotent(core, api.RANGE, step)

@@ -15,7 +15,7 @@ from kvorum.client.exceptions import Closed, EtcdError, LeaseNotFound, Refused
 from kvorum.client.interrupts import Undo
 from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Key, Put, Txn
-from kvorum.client.recipes.driver import call_with_retries, first_event
+from kvorum.client.recipes.driver import call_idempotent, first_event
 from kvorum.client.recipes.protocol import NextEvent
 from kvorum.client.settings import log
 from kvorum.errors import Code
@@ -117,7 +117,7 @@ class AsyncRegistration(forks.Checked):
         """Writes the key whenever it is missing."""
         create = Txn([Key(self._key).version == 0], [Put(self._key, self._value, lease)]).to_request()
         while True:
-            reply = await call_with_retries(self._core, api.RANGE, rpc.RangeRequest(key=self._key))
+            reply = await call_idempotent(self._core, api.RANGE, rpc.RangeRequest(key=self._key))
             self._written_with = reply.kvs[0].lease if reply.kvs else 0
             if reply.kvs:
                 watch = rpc.WatchCreateRequest(key=self._key, start_revision=reply.header.revision + 1)

@@ -13,8 +13,9 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, format_o
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.times import parse_period_ms, parse_time_ms
-from kvorum.ctl.context import log, now_ms, on_first_signal
+from kvorum.ctl.context import now_ms, on_first_signal
 from kvorum.ctl.settings import reject_keyspace, reject_unused_tls
+from kvorum.ctl.stderr import log
 from kvorum.tools.backup.export import write_snapshot
 from kvorum.tools.backup.interfaces import BackupError
 from kvorum.tools.backup.reader import Backup, Moment, Target
@@ -81,7 +82,7 @@ def read_follow_flags(flags: ParsedFlags) -> tuple[int, int]:
 
 def log_warnings(warnings: list[str]) -> list[str]:
     for warning in warnings:
-        log(f"Warning: {warning}")
+        log.warn(f"Warning: {warning}")
     return warnings
 
 

@@ -29,7 +29,7 @@ async def store_settings(
     if changes.HasField("quota_bytes"):
         _report_no_space(context, before, await cluster.peek(), obstacle)
     if before.entry.state == CatalogEntry.REPLICA:
-        context.host.log("Warning: this cluster is a standby, so each setting that its source has replaces its own.")
+        context.host.warn("Warning: this cluster is a standby, so each setting that its source has replaces its own.")
     return settings, _report_overrides(context, members, settings)
 
 
@@ -41,10 +41,10 @@ async def report_overrides(context: OperatorContext, settings: ClusterSettings) 
 def _report_overrides(context: OperatorContext, members: Sequence[Facts], settings: ClusterSettings) -> list[Drift]:
     overrides = list(find_overrides(members, format_settings(settings)))
     for override in overrides:
-        context.host.log(f"Warning: {override.text}. {override.next_step}")
+        context.host.warn(f"Warning: {override.text}. {override.next_step}")
     if unchecked := [member.label for member in members if not member.settings]:
         names = ", ".join(unchecked)
-        context.host.log(f"Warning: cannot check the flags of {names}. Run `kvorumctl cluster status` later.")
+        context.host.warn(f"Warning: cannot check the flags of {names}. Run `kvorumctl cluster status` later.")
     return overrides
 
 
@@ -63,14 +63,14 @@ def _disarm_obstacle(members: Sequence[Facts], before: Description, changes: Clu
 
 def _report_no_space(context: OperatorContext, before: Description, after: Description, obstacle: str) -> None:
     if obstacle:
-        context.host.log(
+        context.host.warn(
             f"Warning: {obstacle}, so writes are rejected (NOSPACE). Once that is resolved, check "
             "`kvorumctl alarm list`, and run `kvorumctl alarm disarm`."
         )
     elif _has_no_space(after):
-        context.host.log("Warning: NOSPACE is still active. If no disk is full, run `kvorumctl alarm disarm`.")
+        context.host.warn("Warning: NOSPACE is still active. If no disk is full, run `kvorumctl alarm disarm`.")
     elif _has_no_space(before):
-        context.host.log("Disarmed the NOSPACE alarm")
+        context.host.info("Disarmed the NOSPACE alarm")
 
 
 def _has_no_space(cluster: Description) -> bool:

@@ -15,12 +15,13 @@ from kvorum.base.protocol.identities import TenantMark
 from kvorum.client import api
 from kvorum.client.copies import require_serving
 from kvorum.client.operator_api import LIST, LIST_CLIENTS
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.ctl.session import Session, create_client
 from kvorum.pb.clients_pb2 import ClientQuery, ServerProcess
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.pb.rpc_pb2 import MemberListRequest
 from kvorum.server.clients.merge import UNRESPONSIVE_S, reporting_workers
-from kvorum.tools.source.interfaces import Connection, ReplicationError, with_retries
+from kvorum.tools.source.interfaces import Connection, ReplicationError
 from kvorum.tools.source.network import ClusterConnection
 
 
@@ -45,7 +46,7 @@ def find_tenant(invocation: Invocation) -> tuple[TenantMark, list[str]]:
 
 async def running_proxies(cluster: Connection, consequence: str) -> list[ServerProcess]:
     """The workers that report to any member. It warns of a member that does not respond."""
-    members = (await with_retries(lambda: cluster.call(api.MEMBER_LIST, MemberListRequest()))).members
+    members = (await with_retries(lambda: cluster.call(api.MEMBER_LIST, MemberListRequest()), TOOL_STEP)).members
     processes: list[ServerProcess] = []
 
     async def query(url: str) -> None:

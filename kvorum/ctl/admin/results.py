@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.ctl.context import OperatorContext, log
+from kvorum.ctl.context import OperatorContext
+from kvorum.ctl.stderr import log
 from kvorum.ctl.text.replica_status import format_pause
 from kvorum.tools.replication.leftovers import list_names
 from kvorum.tools.replication.standby.results import Result, Results
@@ -44,7 +45,7 @@ async def report_results(
     except BaseException:
         if results.by_name:
             summarize()
-            log(hint)
+            log.info(hint)
         raise
     summarize()
     if results.unfinished:

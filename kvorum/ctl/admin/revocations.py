@@ -11,12 +11,13 @@ from kvorum.base.protocol.identities import MAX_REVOKED
 from kvorum.base.tenancy import tenant_settings
 from kvorum.base.tenancy.tenant_settings import revoked_names_error
 from kvorum.client.operator_api import LIST
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.ctl.admin.accounts import RevokedNames
 from kvorum.ctl.admin.keyspace_settings import edit_settings
 from kvorum.ctl.context import OperatorContext
 from kvorum.pb.operator_pb2 import CatalogEntry, EditRevocationsRequest, Identities, ListRequest, Settings
 from kvorum.tools.source.etcd import is_unimplemented
-from kvorum.tools.source.interfaces import ReplicationError, with_retries
+from kvorum.tools.source.interfaces import ReplicationError
 from kvorum.tools.source.operator_client import OperatorClient
 
 NOT_ACTIVE_HINT: Final = "Run this in the cluster that serves the keyspace, after any move has finished."
@@ -30,7 +31,7 @@ async def selected_keyspace(context: OperatorContext) -> CatalogEntry | None:
     if entry.state not in (CatalogEntry.ACTIVE, CatalogEntry.REPLICA):
         raise CommandFailed(f'the keyspace "{name}" is not active here', hint=NOT_ACTIVE_HINT)
     if entry.state == CatalogEntry.REPLICA:
-        context.host.log(f"Warning: this changes only a replica. {NOT_ACTIVE_HINT}")
+        context.host.warn(f"Warning: this changes only a replica. {NOT_ACTIVE_HINT}")
     return entry
 
 
@@ -53,7 +54,7 @@ async def edit_revocations(
 
 async def read_identities(context: OperatorContext) -> Identities:
     read = partial(context.keyspaces.connection.call, LIST, ListRequest(names=[""], known_identities=0))
-    return (await with_retries(read)).identities
+    return (await with_retries(read, TOOL_STEP)).identities
 
 
 async def read_revoked_names(context: OperatorContext) -> RevokedNames | None:

@@ -240,7 +240,7 @@ class BaseTaker:
             async with (cluster.connection.in_keyspace(copy_id) if copy_id else cluster.connection).snapshot() as file:
                 base.ms = self._host.now_ms() + 1
                 if file.has_named_keyspaces and not cluster.default_source.has_catalog:
-                    self._host.log("Warning: the source's named keyspaces are not backed up: is --endpoints a proxy?")
+                    self._host.warn("Warning: the source's named keyspaces are not backed up: is --endpoints a proxy?")
                 contents, states = await self._upload(base, file.database, described)
             # The snapshot must be of the copy that still continues the timeline, and not older than `base.position`.
             after = await self._checked_recorders()
@@ -290,4 +290,4 @@ class BaseTaker:
         subject = f"{len(parts)} keyspaces"
         if len(parts) == 1:
             subject = f"{layout.keyspace_label(parts[0][0].timeline.name)} at revision {parts[0][1].revision}"
-        self._host.log(f"Uploaded a base of {subject}: {format_size(base.size_bytes)}")
+        self._host.info(f"Uploaded a base of {subject}: {format_size(base.size_bytes)}")

@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -97,10 +98,10 @@ class ContinuousBackup:
         self._confirmed_token = confirmed_token
         self._doubted_ms = 0
         self._unix_host = host
-        self.host = host._replace(now_ms=self._backup_time_ms)
+        self.host = replace(host, now_ms=self._backup_time_ms)
         self.starting = asyncio.Semaphore(STARTING_WATCHES)
         self.store_retries = StoreRetries(host)
-        self.space = Space(objects, self.store_retries, host.log)
+        self.space = Space(objects, self.store_retries, host)
         self._verifier = origin.SourceVerifier(objects, self.store_retries, confirmed_token, self._commit, offload)
         self.gaps = self.source_errors = self.rejected_logins = 0
         self._last_source_error = "it has not responded yet"
@@ -146,7 +147,7 @@ class ContinuousBackup:
         except IncompleteListing as error:
             if self._newest is None and not isinstance(error, SlowListing):  # a new backup would hide an old one
                 raise BackupError(f"{error}, so it cannot show that this location has no backup yet") from None
-            self.host.log(f"Warning: {error}, so the objects that a crash leaves behind may never be deleted")
+            self.host.warn(f"Warning: {error}, so the objects that a crash leaves behind may never be deleted")
         try:
             self._spawn(self._keep_connected())
             self._spawn(self._write())
@@ -184,10 +185,10 @@ class ContinuousBackup:
         self.writer, self._base_numbers = writer, BaseNumbers(writer)
         if defect is not None:
             self._base_numbers.is_base_needed = True
-            self.host.log(f"Warning: {defect}, as in an incomplete copy. Taking a new base")
+            self.host.warn(f"Warning: {defect}, as in an incomplete copy. Taking a new base")
         if writer.index.HasField("doubt") and writer.index.doubt.token == self._confirmed_token:
             writer.index.ClearField("doubt")
-            self.host.log("The source is confirmed, so pruning resumes")
+            self.host.info("The source is confirmed, so pruning resumes")
         elif writer.index.HasField("doubt"):
             self._log_doubt(writer.index)
         self._started.set()
@@ -231,7 +232,7 @@ class ContinuousBackup:
             surveys = [self._spawn(self._survey.run(endpoint)) for endpoint in self._endpoints]
             tracking = self._spawn(self._track_clusters(clusters))
             await self._must_reconnect.wait()
-            self.host.log("Reconnecting to the source with the renewed certificate")
+            self.host.info("Reconnecting to the source with the renewed certificate")
             await cancel_and_wait([tracking, *surveys, *clusters.values()])
             self._regroup.set()
 
@@ -397,7 +398,7 @@ class ContinuousBackup:
                 self._log_doubt(index)
 
     def _log_doubt(self, index: Index) -> None:
-        self.host.log(
+        self.host.warn(
             "Warning: after a gap, the source may have lost data that the backup has, so nothing is pruned. "
             f"If its data is right, restart with --confirm-source={index.doubt.token}"
         )
@@ -412,4 +413,4 @@ class ContinuousBackup:
         self._logged_at = {text: at for text, at in self._logged_at.items() if now - at < LOG_ERRORS_S}
         if str(error) not in self._logged_at and len(self._logged_at) < STARTING_WATCHES:
             self._logged_at[str(error)] = now
-            self.host.log(f"Retrying: {error}")
+            self.host.retrying(error)

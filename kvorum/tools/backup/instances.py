@@ -22,6 +22,7 @@ from kvorum.tools.backup.follow import ContinuousBackup
 from kvorum.tools.backup.interfaces import BackupError, Fenced, MissingObject
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.writer import TakeoverRule
+from kvorum.tools.log import Kind
 
 MIN_SILENCE_S: Final = 60.0
 SILENT_COMMITS: Final = 3
@@ -99,7 +100,8 @@ class Instance:
 
     async def _wait_for_silence(self) -> int:
         """Returns the sequence of the manifest after which the writer has committed nothing for too long."""
-        now, log = asyncio.get_running_loop().time, self.backup.host.log
+        now = asyncio.get_running_loop().time
+        host = self.backup.host
         known_sequence, known_since, logged = 0, now(), ""
         while True:
             polled_at = now()
@@ -112,10 +114,10 @@ class Instance:
             self.state = State.WAITING
             text = f"Warning: {self._obstacle}" if reason else f"Waiting while {writer} writes the backup"
             if text != logged:
-                log(text)
+                host.write(Kind.WARNING if reason else Kind.INFO, text)
                 logged = text
             if not reason and polled_at - known_since >= silence_s(active):
-                log(f"Taking over from {writer}, which has committed nothing for {polled_at - known_since:.0f} s")
+                host.info(f"Taking over from {writer}, which has committed nothing for {polled_at - known_since:.0f} s")
                 return sequence
             await asyncio.sleep(POLL_S)
 

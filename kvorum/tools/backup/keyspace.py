@@ -201,7 +201,7 @@ class KeyspaceTracker:
             if not is_removed:
                 self._context.gaps += 1
             kind = "Stopped following" if is_removed else "Gap in"
-            host.log(f"{kind} {keyspace_label(self.name)} after revision {timeline.head.revision}: {reason}")
+            host.info(f"{kind} {keyspace_label(self.name)} after revision {timeline.head.revision}: {reason}")
         if not timeline.ended_ms:
             timeline.ended_ms, timeline.end_reason = host.now_ms(), reason
         if timeline.is_removed:  # the name is back, with other data: the time in between stays a removal

@@ -140,7 +140,7 @@ class Pruner:
             if not (overdue_ms and retention.prune(deepcopy(writer.index), self._old_bases, overdue_ms)):
                 return
         writer.grace_until_ms = now_ms + grace_ms
-        self._host.log(
+        self._host.warn(
             f"Warning: history older than {duration_in_words(self._retention_ms * 1e6)} will be deleted in "
             f"{duration_in_words(grace_ms * 1e6)}, or once the store is full. To keep it, raise --retention"
         )
@@ -200,14 +200,14 @@ class Pruner:
             except BackupError as error:
                 if number not in self._unreadable_bases:
                     self._unreadable_bases.add(number)
-                    self._host.log(f"Pruning skips a base: {error}")
+                    self._host.warn(f"Pruning skips a base: {error}")
 
     def _log_space(self, was_full: bool) -> None:
         writer = self._writer
         if not writer.space.is_full:
             if was_full and self._logged_full_at > -inf:
                 self._logged_full_at = -inf
-                self._host.log("The store has space again")
+                self._host.info("The store has space again")
         elif was_full and self._now() - self._logged_full_at >= LOG_FULL_S:
             self._logged_full_at, index = self._now(), writer.index
             if index.HasField("doubt"):
@@ -217,7 +217,7 @@ class Pruner:
                 remedy = f"add space, or restart with a --retention below {age}"
             else:
                 remedy = "add space, since no --retention deletes the only base"
-            self._host.log(f"The store is full, and nothing can expire yet: {remedy} ({writer.space.error})")
+            self._host.error(f"The store is full, and nothing can expire yet: {remedy} ({writer.space.error})")
 
     # Deleting data
 
@@ -284,7 +284,7 @@ class Pruner:
         except StoreUnavailable as error:
             is_listed = False
             self._writer.retry.errors += 1
-            self._host.log(f"The search for leftover objects is postponed: {error}")
+            self._host.info(f"The search for leftover objects is postponed: {error}")
         if has_more := bool(await self._delete_data(sorted(names), garbage)) or has_more:
             self._sweep_at = -inf
         return is_listed and not has_more
@@ -361,5 +361,5 @@ class Pruner:
         if errors and not self._is_paused:
             pause_s = min(SWEEP_S, self._retention_ms / 2000)
             self._paused_until = self._now() + pause_s
-            self._host.log(f"Pruning pauses for {pause_s:.0f} s, since objects may be locked: {errors[0]}")
+            self._host.info(f"Pruning pauses for {pause_s:.0f} s, since objects may be locked: {errors[0]}")
         return group

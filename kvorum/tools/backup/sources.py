@@ -248,5 +248,5 @@ class Survey:
         if not self._ids and len(rejections) == len(self._endpoints):
             raise error
         if is_new and endpoint not in self._ids:
-            self._host.log(f"Retrying: {error}")
+            self._host.retrying(error)
             self._on_change()

@@ -23,6 +23,7 @@ from kvorum.tools.backup import layout, manifests
 from kvorum.tools.backup.interfaces import ObjectExists, StoreFull
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.retries import Retries
+from kvorum.tools.log import Log
 
 PIECE_BYTES: Final = 256 << 10
 RESERVED_INDEXES: Final = 4
@@ -43,7 +44,7 @@ class Space:
     flight, which would otherwise take the freed space.
     """
 
-    def __init__(self, objects: Objects, retry: Retries, log: Callable[[str], None]) -> None:
+    def __init__(self, objects: Objects, retry: Retries, log: Log) -> None:
         self._objects = objects
         self._retry = retry
         self._log = log
@@ -124,7 +125,7 @@ class Space:
                     await self.delete_spare_manifests(newest.sequence, newest.manifest.writer)
                 else:
                     if failures == 3:
-                        self._log(f"The store is full, and has no reserve left: add space. Retrying: {error}")
+                        self._log.error(f"The store is full, and has no reserve left: add space. Retrying: {error}")
                     await asyncio.sleep(RETRY_S)
 
     async def delete_spare_manifests(self, newest: int, writer: int) -> None:

@@ -29,6 +29,7 @@ from kvorum.tools.backup.layout import SEGMENT_BYTES, Committed, is_restorable
 from kvorum.tools.backup.space import Space
 from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.retries import Retries
+from kvorum.tools.log import Log
 from kvorum.tools.source.batches import Batch
 from kvorum.tools.source.interfaces import Host
 from kvorum.tools.tasks import gather_or_cancel
@@ -111,7 +112,7 @@ async def take_over(
             await objects.write(layout.manifest_name(sequence), manifest.SerializeToString())
         except ObjectExists:
             if (conflicts := conflicts + 1) == _LOGGED_CONFLICT:
-                host.log("Waiting to take over: another `backup follow` commits faster than this one reads the store")
+                host.info("Waiting to take over: another `backup follow` commits faster than this one reads the store")
             try:
                 newest = await layout.load(objects, sequence)
             except MissingObject:  # the other writer is far ahead
@@ -127,7 +128,7 @@ class StoreRetries(Retries):
     """The retry policy of `backup follow`, which waits for as long as the store is unavailable."""
 
     def __init__(self, host: Host) -> None:
-        super().__init__(host.log)
+        super().__init__(host)
 
 
 def _last_time_ms(committed: Committed) -> int:
@@ -176,7 +177,7 @@ class Writer:
         self.has_space = asyncio.Event()
         """This event is set while the buffer in memory has space. `space` tracks that of the store."""
         self.has_space.set()
-        self._log = host.log
+        self._log: Log = host
         self._commit_s = commit_s
         self._data_sequence = self._receipt_sequence = start.sequence
         """The last commit with changes or an index, and the commit that the receipt names."""
@@ -217,7 +218,7 @@ class Writer:
         if step_ms:
             self.clock_steps += 1
             size, direction = format_duration(round(abs(step_ms) / 1000) * 10**9), "ahead" if step_ms > 0 else "back"
-            self._log(
+            self._log.warn(
                 f"Warning: this host's clock has jumped {direction} by {size}. Pruning is unaffected. "
                 "The backup's times follow the present clock: check that it is right"
             )
@@ -296,7 +297,9 @@ class Writer:
             await receipt.write(self.objects, self.index.backup_id, self.sequence)
         except BackupError as error:
             if not self._has_receipt_failed:
-                self._log(f"Warning: without a new receipt, a loss of the newest manifests may go unnoticed: {error}")
+                self._log.warn(
+                    f"Warning: without a new receipt, a loss of the newest manifests may go unnoticed: {error}"
+                )
             self._has_receipt_failed = True
         else:
             self._has_receipt_failed = False

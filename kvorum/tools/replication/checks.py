@@ -20,11 +20,12 @@ from typing import Final, NamedTuple
 
 from kvorum import errors
 from kvorum.base.protocol.cluster_settings import DEFAULT_QUOTA_BYTES
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, Progress
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.tools.source.batches import HISTORY_TIMEOUT_S, SourceCompacted
 from kvorum.tools.source.etcd import Source
-from kvorum.tools.source.interfaces import RETRY_DELAY_S, Diverged, Host, ReplicationError, WrongRole, with_retries
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Diverged, Host, ReplicationError, WrongRole
 from kvorum.tools.source.operator_client import OperatorClient, state_name
 from kvorum.tools.tasks import gather_or_cancel
 
@@ -125,7 +126,8 @@ async def check_pair(source: Source, target: OperatorClient, host: Host, *, thor
     if verified is None and (has_history or (not was_verified and replica.header.revision > 1)):
         try:
             await with_retries(
-                lambda: _compare_history(source, target, replica.header.revision, source_state.compact_revision)
+                lambda: _compare_history(source, target, replica.header.revision, source_state.compact_revision),
+                TOOL_STEP,
             )
         except SourceCompacted:
             await asyncio.sleep(RETRY_DELAY_S)
@@ -172,7 +174,7 @@ async def compare_hashes(
         await asyncio.sleep(delay_s)
         try:
             source_hash, replica_hash = await with_retries(
-                lambda: gather_or_cancel(source.hash(requested), target.hash(requested))
+                lambda: gather_or_cancel(source.hash(requested), target.hash(requested)), TOOL_STEP
             )
         except ReplicationError as error:
             if error.status not in (errors.COMPACTED, errors.FUTURE_REV):

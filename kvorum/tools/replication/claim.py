@@ -215,7 +215,7 @@ class Claim:
             try:
                 await self.report_progress()
             except TransientError as error:
-                self._host.log(f"Cannot report progress: {error}")
+                self._host.warn(f"Cannot report progress: {error}")
             await asyncio.sleep(HEARTBEAT_S)
 
     async def release(self, cause: BaseException) -> None:
@@ -234,4 +234,4 @@ class Claim:
                 await self.report_progress()
                 await self.change(ChangeRequest.CLAIM, lambda current: not current.replicator)
         except (ReplicationError, TimeoutError) as error:
-            self._host.log(f"Cannot release the replica: {str(error) or 'timed out'}")
+            self._host.warn(f"Cannot release the replica: {str(error) or 'timed out'}")

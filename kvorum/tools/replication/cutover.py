@@ -139,11 +139,11 @@ class Cutover:
         entry = (await self._target.describe()).entry
         require_replica(entry)
         if entry.attempt.phase in IN_PROGRESS:
-            self._host.log(frozen_notice(self._options.abort_command))
+            self._host.info(frozen_notice(self._options.abort_command))
             raise ReplicationError(f"a cutover is in progress. {UNFINISHED_HINT}")
         source = await open_source(self._connection)
         if entry.attempt.phase == Attempt.ABORTED and source.is_frozen(await source.describe(), entry.attempt):
-            self._host.log(frozen_notice(self._options.abort_command))
+            self._host.info(frozen_notice(self._options.abort_command))
             raise ReplicationError("the abort of the last cutover has not reached the source")
         pair = await check_pair(source, self._target, self._host, thorough=True)
         await self._check_source(source, pair)
@@ -155,9 +155,9 @@ class Cutover:
             return await self._run()
         except BaseException:
             if self._may_be_frozen and self._stage is _Stage.PROMOTED:
-                self._host.log("The source may still be frozen. Run the command again to retire it")
+                self._host.info("The source may still be frozen. Run the command again to retire it")
             elif self._may_be_frozen:
-                self._host.log(frozen_notice(self._options.abort_command))
+                self._host.info(frozen_notice(self._options.abort_command))
             raise
 
     async def _run(self) -> Description:
@@ -186,15 +186,15 @@ class Cutover:
             await self._options.leftovers.check(source, pair.source, pair.replica)
         source_header, replica_header = pair.source.header, pair.replica.header
         if source_header.cluster_id == replica_header.cluster_id and source_header.raft_term > replica_header.raft_term:
-            self._host.log("The replica has the source's cluster ID and a lower term: restart clients such as Patroni")
+            self._host.info("The replica has the source's cluster ID and a lower term: restart clients such as Patroni")
         if source.freezes_with_alarm:
             if self._options.stop_problem:
                 raise ReplicationError(self._options.stop_problem)
             endpoints = await source.member_endpoints()
-            await source.read_quotas(endpoints, self._host.log)
+            await source.read_quotas(endpoints, self._host)
             self._peers = await source.peer_endpoints(endpoints)
             if len(self._peers) < len(endpoints):
-                self._host.log(_NO_PEER_PORT)
+                self._host.warn(_NO_PEER_PORT)
             return endpoints
         if self._options.stop_is_required:
             raise ReplicationError("--stop-source is only for etcd: the cutover retires a kvorum source")
@@ -238,13 +238,17 @@ class Cutover:
         if self._attempt is not None:
             # A second signal kills the process, so the operator gets the advice first.
             if self._may_be_frozen and isinstance(cause, asyncio.CancelledError):
-                self._host.log(f"Aborting. If this is interrupted, thaw the source with: {self._options.abort_command}")
+                self._host.info(
+                    f"Aborting. If this is interrupted, thaw the source with: {self._options.abort_command}"
+                )
             try:
                 await abort_attempt(source, self._target, self._attempt)
                 self._may_be_frozen = False
-                self._host.log("Aborted the cutover")
+                self._host.info("Aborted the cutover")
             except ReplicationError as error:
-                self._host.log(f"Cannot abort the cutover, so the source may reject writes: {error}. {UNFINISHED_HINT}")
+                self._host.warn(
+                    f"Cannot abort the cutover, so the source may reject writes: {error}. {UNFINISHED_HINT}"
+                )
         if self._claim is not None:
             await self._claim.release(cause)
 
@@ -285,7 +289,7 @@ class Cutover:
         self, source: Source, session: ReplicationSession, claim: Claim, endpoints: list[str]
     ) -> Description:
         """Catches up, opens an attempt, freezes the source and copies the rest. Returns the sealed replica."""
-        self._host.log(f"Catching up from revision {claim.revision}")
+        self._host.info(f"Catching up from revision {claim.revision}")
         await session.verify()
         source_state = await self._catch_up_before_freeze(source, session)
         _require_unfrozen(source, source_state)
@@ -300,7 +304,7 @@ class Cutover:
         )
         await claim.change(ChangeRequest.OPEN, in_phase(attempt, Attempt.OPEN), attempt=attempt)
         self._stage = _Stage.OPEN
-        self._host.log("Freezing the source")
+        self._host.info("Freezing the source")
         self._frozen_at, self._may_be_frozen = self._now(), True
         try:
             async with asyncio.timeout(None if endpoints else self._options.freeze_timeout_s):
@@ -357,7 +361,7 @@ class Cutover:
         sealed = in_phase(attempt, Attempt.SEALED)
         await claim.change(ChangeRequest.SEAL, sealed, attempt=attempt, revision=revision, lease_count=len(leases))
         self._stage = _Stage.SEALED
-        self._host.log(f"Copied the final revision {revision} and {len(leases)} leases")
+        self._host.info(f"Copied the final revision {revision} and {len(leases)} leases")
         replica.entry.CopyFrom(claim.entry)
         return replica
 

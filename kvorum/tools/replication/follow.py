@@ -83,7 +83,7 @@ class Follower:
             except Fenced:
                 if self.expects_takeover:
                     return
-                self._host.log("Another command has taken over the replica")
+                self._host.info("Another command has taken over the replica")
             except TransientError as error:
                 if not started:
                     raise
@@ -96,7 +96,7 @@ class Follower:
                 break
         if entry.state == CatalogEntry.RETIRED:
             require_replica(entry)
-        self._host.log(f"The replica was promoted at epoch {entry.epoch}")
+        self._host.info(f"The replica was promoted at epoch {entry.epoch}")
 
     async def _check_unless_just_seeded(self, source: Source) -> CheckedPair:
         """A new replica needs no check while its source keeps the snapshot's lineage and epoch. The check would even
@@ -119,7 +119,9 @@ class Follower:
                 if entry.replicator.startswith(FOLLOW):
                     raise already_running(entry)
             if not logged:
-                self._host.log("Waiting for a cutover. If it was interrupted, run `replica cutover` or `replica abort`")
+                self._host.info(
+                    "Waiting for a cutover. If it was interrupted, run `replica cutover` or `replica abort`"
+                )
                 logged = True
             await asyncio.sleep(RETRY_DELAY_S)
         return entry
@@ -146,7 +148,7 @@ class Follower:
                         raise ReplicationError("another cluster now responds at --source")
                     await claim.refresh()
                     pair = await check_pair(source, self._target, self._host)
-                self._host.log(f"Following cluster {pair.source.header.cluster_id:x} from revision {claim.revision}")
+                self._host.info(f"Following cluster {pair.source.header.cluster_id:x} from revision {claim.revision}")
                 spool, self._spool = self._spool, None
                 await follow_claimed(source, claim, pair, self._host, spool)
             except TransientError as error:
@@ -156,5 +158,5 @@ class Follower:
 
     async def _back_off(self, error: TransientError, delay_s: float) -> None:
         self.interruptions += 1
-        self._host.log(f"Retrying: {error}")
+        self._host.retrying(error)
         await asyncio.sleep(delay_s)

@@ -26,6 +26,7 @@ from kvorum import errors
 from kvorum.base.tenancy.tenant_settings import COMMON_NAME, identities_of
 from kvorum.client.copies import SERVING, find_created
 from kvorum.client.operator_api import CREATE
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.pb.operator_pb2 import (
     Catalog,
     CatalogEntry,
@@ -41,7 +42,7 @@ from kvorum.tools.replication.cutover import LEASES_PER_WRITE
 from kvorum.tools.replication.ordered_writes import OrderedWrites
 from kvorum.tools.replication.recovery import revision_from_clock
 from kvorum.tools.source.catalog import CatalogClient, already_exists
-from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError, with_retries
+from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError
 from kvorum.tools.source.snapshot_file import SnapshotFile
 
 CHUNK_BYTES: Final = 512 << 10
@@ -101,7 +102,7 @@ class Importer(NamedTuple):
             else:
                 continue
             (settings.common_names if identity.kind == COMMON_NAME else settings.authorities).remove(identity.value)
-            self.host.log(f"Warning: the {identity} is not imported, since {reason}")
+            self.host.warn(f"Warning: the {identity} is not imported, since {reason}")
         return settings
 
     async def prepare(self, size_bytes: int, *, as_replica: bool) -> None:
@@ -122,7 +123,7 @@ class Importer(NamedTuple):
                 raise ReplicationError(f'another import of keyspace "{self.name}" is running')
             for entry in unfinished:
                 await self._delete_abandoned(entry)
-            self.host.log("Deleted an interrupted import")
+            self.host.info("Deleted an interrupted import")
 
     async def _delete_abandoned(self, entry: CatalogEntry) -> None:
         assert entry.state == CatalogEntry.IMPORTING, "an import cleans up only unfinished imports"
@@ -177,12 +178,12 @@ class Importer(NamedTuple):
 
     def _log_omissions(self, file: SnapshotFile) -> None:
         if file.has_named_keyspaces and file.entry is None:
-            self.host.log(
+            self.host.info(
                 f"The snapshot also holds named keyspaces ({file.listed_keyspaces}); "
                 "only its default keyspace is imported"
             )
         if file.has_v2_tree and file.entry is None:
-            self.host.log("The snapshot also holds v2 keys, which are not imported")
+            self.host.info("The snapshot also holds v2 keys, which are not imported")
 
     async def _create_replacement(self, old: CatalogEntry) -> Description:
         nonce = self.host.new_id() >> 32
@@ -190,7 +191,7 @@ class Importer(NamedTuple):
             name=self.name, nonce=nonce, lineage=old.lineage, settings=old.settings, importing=True, replaces=old.id
         )
         try:
-            return await with_retries(lambda: self.target.connection.call(CREATE, request))
+            return await with_retries(lambda: self.target.connection.call(CREATE, request), TOOL_STEP)
         except ReplicationError as error:
             if error.status != errors.KEYSPACE_EXISTS:
                 raise
@@ -219,7 +220,7 @@ class Importer(NamedTuple):
             try:
                 await self.target.delete(created.entry)
             except ReplicationError as error:
-                self.host.log(f"Cannot delete the unfinished import: {error}. Check `keyspace list`")
+                self.host.warn(f"Cannot delete the unfinished import: {error}. Check `keyspace list`")
             raise
 
     async def _fill(

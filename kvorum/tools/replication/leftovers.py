@@ -10,11 +10,12 @@ no usable replica, or if a revoked certificate would be valid again. This module
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Iterable
 from typing import Final, NamedTuple
 
 from kvorum.client.copies import SERVING
 from kvorum.pb.operator_pb2 import CatalogEntry, Description, Settings
+from kvorum.tools.log import Log
 from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.etcd import Source
 from kvorum.tools.source.interfaces import ReplicationError, WrongRole
@@ -102,9 +103,7 @@ def _settings_leftovers(source: Settings, replica: Settings) -> list[Leftover]:
 class LeftoverChecker:
     """Finds and logs leftovers. `consent` is --leave-behind, and `reported` holds the texts logged so far."""
 
-    def __init__(
-        self, source: CatalogClient, target: CatalogClient, log: Callable[[str], None], *, consent: bool
-    ) -> None:
+    def __init__(self, source: CatalogClient, target: CatalogClient, log: Log, *, consent: bool) -> None:
         self._source = source
         self._target = target
         self._log = log
@@ -150,7 +149,7 @@ class LeftoverChecker:
     def report(self, leftovers: list[Leftover]) -> None:
         """Logs the leftovers that it has not logged before."""
         if new := [item.text for item in leftovers if item.text not in self.reported]:
-            self._log("\n- ".join(["Not replicated, so this stays at the source:", *new]))
+            self._log.info("\n- ".join(["Not replicated, so this stays at the source:", *new]))
             self.reported += new
 
     async def report_if_possible(self, search: Awaitable[list[Leftover]]) -> None:
@@ -161,7 +160,7 @@ class LeftoverChecker:
         try:
             self.report(await search)
         except ReplicationError as error:
-            self._log(f"Cannot check for data that is not replicated: {error}")
+            self._log.warn(f"Cannot check for data that is not replicated: {error}")
 
     async def check(self, source: Source, source_state: Description, replica: Description) -> None:
         """Reports what stays behind, and raises unless the cutover may leave it."""

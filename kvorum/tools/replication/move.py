@@ -80,7 +80,7 @@ class Move:
             yield
         except BaseException:
             if self._found_frozen:
-                self._host.log(frozen_notice(self._options.abort_command))
+                self._host.info(frozen_notice(self._options.abort_command))
             raise
 
     async def _source_catalog(self) -> Catalog:
@@ -123,7 +123,7 @@ class Move:
         except TransientError:
             raise
         except ReplicationError as error:
-            self._host.log(
+            self._host.warn(
                 f"Warning: the source keeps its retired copy, because no tombstone can replace it: {error}. "
                 f"Run the move again later, or free the space now with `kvorumctl keyspace delete {self._name}`."
             )
@@ -162,7 +162,7 @@ class Move:
 
     async def _delete_unless_kept(self, entry: CatalogEntry, origin: CatalogEntry) -> None:
         if entry.state == CatalogEntry.REPLICA and may_hold_lost_writes(entry, origin):
-            self._host.log(f"Warning: {kept_notice(entry)}")
+            self._host.warn(f"Warning: {kept_notice(entry)}")
         else:
             await self._target.delete(entry)
 
@@ -189,7 +189,7 @@ class Move:
                 origin = await self._source_entry()  # A forced promotion since the first read also compacts.
                 if not SourceCompacted.is_cause_of(str(error)) or may_hold_lost_writes(current, origin):
                     raise Diverged(f"{error}; {kept_notice(current)}") from None
-                self._host.log(f"Seeding again: {error}")
+                self._host.warn(f"Seeding again: {error}")
                 await self._target.delete(current)
         return None
 
@@ -206,9 +206,9 @@ class Move:
                     aborted = await self._abort_cutover(origin, replica)
                     # A restore of the source may be the very cause of the failure, so `origin` is out of date.
                     await self._delete_unless_kept(aborted, await self._source_entry())
-                    self._host.log("Undid the move: the keyspace is served by its source")
+                    self._host.info("Undid the move: the keyspace is served by its source")
                 except ReplicationError as error:
-                    self._host.log(f"The move is unfinished: {error}. Run it again, with or without --abort")
+                    self._host.info(f"The move is unfinished: {error}. Run it again, with or without --abort")
                 raise
 
     async def _follow_and_cut_over(

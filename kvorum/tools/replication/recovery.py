@@ -111,7 +111,7 @@ def revision_from_clock(source: int, host: Host) -> int:
     """Returns the revision at which a recovery continues from data that ends at `source`. It warns of a wrong clock."""
     clock = clock_revision(host.now_ms())
     if is_clock_behind(source, clock):
-        host.log(f"Warning: {WRONG_CLOCK}")
+        host.warn(f"Warning: {WRONG_CLOCK}")
     return recovery_revision(source, clock)
 
 

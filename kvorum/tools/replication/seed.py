@@ -62,9 +62,9 @@ async def import_snapshot(
     await importer.prepare(source_state.used_bytes, as_replica=True)
     origin = await source.link(source_state.entry, host)  # Without a lineage, a restore would leave no trace.
     async with spooling(source, (await source.position()).header.revision + 1) as spool:
-        host.log(f"Saving a snapshot of {source_state.used_bytes / 1e6:.1f} MB")
+        host.info(f"Saving a snapshot of {source_state.used_bytes / 1e6:.1f} MB")
         async with connection.snapshot() as file:
-            host.log("Importing the snapshot")
+            host.info("Importing the snapshot")
             lineage = origin.lineage if source.has_catalog else host.new_id()
             replica = await importer.load(file, settings, lineage, as_replica=True)
         epoch = origin.epoch
@@ -113,7 +113,7 @@ async def follow_named(
             if entry.id in reseed_ids or (is_current and not may_hold_lost_writes(entry, origin)):
                 await _delete_spare(target, entry, successor)
             else:
-                host.log(f"Warning: {kept_notice(entry)}")
+                host.warn(f"Warning: {kept_notice(entry)}")
         await asyncio.Future()  # A background task that returned would stop the follower.
 
     while True:
@@ -133,9 +133,9 @@ async def follow_named(
             if not (replicas := await target.copies(name, CatalogEntry.REPLICA)):
                 raise
             if not _may_seed_again(replicas, source_state):
-                host.log(f"Warning: {kept_notice(replicas[0])}")
+                host.warn(f"Warning: {kept_notice(replicas[0])}")
                 raise
-            host.log(f"Seeding again: {error}")
+            host.warn(f"Seeding again: {error}")
             reseed = True
 
 

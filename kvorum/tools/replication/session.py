@@ -18,6 +18,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Final, NoReturn, Protocol
 
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.errors import Code
 from kvorum.pb.operator_pb2 import Changes, ClusterSettings, Description, Progress
 from kvorum.tools.replication.checks import CheckedPair, compare_hashes, require_source
@@ -26,7 +27,7 @@ from kvorum.tools.replication.pipeline import Pipeline, SharedBacklog
 from kvorum.tools.replication.released import copy_released
 from kvorum.tools.replication.spool import WatchSpool
 from kvorum.tools.source.etcd import ETCD_USERS_POLL_S, Source
-from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, ReplicationError, TransientError, with_retries
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Host, ReplicationError, TransientError
 from kvorum.tools.source.operator_client import OperatorClient, auth_version
 from kvorum.tools.tasks import run_with_background
 
@@ -259,10 +260,10 @@ class ReplicationSession:
     async def copy_users(self, source: Description) -> None:
         """Replaces the replica's users and roles with the source's, if `source` shows a newer auth revision."""
         if auth_version(source.users) > self._auth_version:
-            users = await with_retries(self._source.users)
+            users = await with_retries(self._source.users, TOOL_STEP)
             await self._claim.send(Changes(users=users))
             self._auth_version = max(self._auth_version, auth_version(users))
-            self._host.log(f"Copied users and roles at auth revision {users.revision}")
+            self._host.info(f"Copied users and roles at auth revision {users.revision}")
 
     async def copy_cluster_settings(self, source: Description) -> bool:
         """Gives the replica's cluster the source's settings. Returns False if its members are too old to store them.
@@ -276,9 +277,9 @@ class ReplicationSession:
         except ReplicationError as error:
             if not _needs_upgrade(error):
                 raise
-            self._host.log(f"Warning: the replica lacks the source's quota and retention: {error}")
+            self._host.warn(f"Warning: the replica lacks the source's quota and retention: {error}")
             return False
-        self._host.log("Copied the cluster's settings")
+        self._host.info("Copied the cluster's settings")
         return True
 
     async def copy_released_names(self, source: Description) -> bool:
@@ -292,10 +293,10 @@ class ReplicationSession:
         except ReplicationError as error:
             if not _needs_upgrade(error):
                 raise
-            self._host.log(f"Warning: the replica lacks the source's released names: {error}")
+            self._host.warn(f"Warning: the replica lacks the source's released names: {error}")
             return False
         self._released_version = max(source.released_version, released.version)
-        self._host.log("Copied the released names")
+        self._host.info("Copied the released names")
         return True
 
     async def verify(self) -> None:
@@ -319,7 +320,7 @@ class ReplicationSession:
         progress = self._claim.progress
         progress.verified_compact_revision = progress.verified_hash = 0  # MergeFrom does not copy zeros.
         progress.MergeFrom(match)
-        self._host.log(f"Verified revision {match.verified_revision}: HashKV {match.verified_hash}")
+        self._host.info(f"Verified revision {match.verified_revision}: HashKV {match.verified_hash}")
 
 
 def _needs_upgrade(error: ReplicationError) -> bool:

@@ -21,6 +21,7 @@ from kvorum.base.protocol.tombstones import is_tombstone
 from kvorum.base.tenancy import tenant_settings
 from kvorum.client.copies import PREFERRED, create_method, find_created, list_pages
 from kvorum.client.operator_api import LIST, PROVISION
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.pb.operator_pb2 import (
     Catalog,
     CatalogEntry,
@@ -31,14 +32,7 @@ from kvorum.pb.operator_pb2 import (
     Settings,
 )
 from kvorum.tools.source.etcd import is_unimplemented
-from kvorum.tools.source.interfaces import (
-    Connection,
-    Host,
-    KeyspacesUnsupported,
-    ReplicationError,
-    WrongRole,
-    with_retries,
-)
+from kvorum.tools.source.interfaces import Connection, Host, KeyspacesUnsupported, ReplicationError, WrongRole
 from kvorum.tools.source.operator_client import OperatorClient
 
 UNFINISHED: Final = (CatalogEntry.REPLICA, CatalogEntry.IMPORTING)
@@ -86,7 +80,7 @@ class CatalogClient:
 
         async def fetch(request: ListRequest) -> Catalog:
             call = partial(self.connection.call, LIST, request)
-            return await (with_retries(call) if retry else call())
+            return await (with_retries(call, TOOL_STEP) if retry else call())
 
         try:
             return await list_pages(fetch, request)
@@ -125,7 +119,7 @@ class CatalogClient:
         if settings.revoked_names:
             await OperatorClient(self.connection).enable_revoked_names()
         try:
-            return await with_retries(lambda: self.connection.call(method, request))
+            return await with_retries(lambda: self.connection.call(method, request), TOOL_STEP)
         except ReplicationError as error:
             if method is PROVISION and is_unimplemented(error):
                 raise WrongRole(f"{tenant_settings.UNSUPPORTED}; {error}") from None

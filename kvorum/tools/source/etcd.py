@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final, Literal
@@ -24,18 +24,13 @@ from kvorum.base.protocol import methods
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.client import api
 from kvorum.client.operator_api import DESCRIBE
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import Attempt, CatalogEntry, DescribeRequest, Description, Users
+from kvorum.tools.log import Log
 from kvorum.tools.source.batches import RawWatchResponse, watch_all
-from kvorum.tools.source.interfaces import (
-    Connection,
-    Host,
-    ReplicationError,
-    TransientError,
-    listening_endpoints,
-    with_retries,
-)
+from kvorum.tools.source.interfaces import Connection, Host, ReplicationError, TransientError, listening_endpoints
 from kvorum.tools.source.operator_client import OperatorClient
 from kvorum.tools.tasks import cancel_and_wait, gather_or_cancel
 
@@ -94,7 +89,7 @@ class EtcdSource:
 
     async def position(self) -> Description:
         """Returns a description with only the header and the compact revision, from a linearizable read."""
-        return await with_retries(self._position)
+        return await with_retries(self._position, TOOL_STEP)
 
     async def _position(self) -> Description:
         request = rpc.RangeRequest(key=b"\0", revision=max(1, self._known_compact_revision), count_only=True)
@@ -123,7 +118,7 @@ class EtcdSource:
             raise TransientError("the source did not report its compact revision") from None
 
     async def describe(self) -> Description:
-        return await with_retries(self._describe)
+        return await with_retries(self._describe, TOOL_STEP)
 
     async def _describe(self) -> Description:
         alarms = await self._connection.call(api.ALARM, rpc.AlarmRequest(action=rpc.AlarmRequest.GET))
@@ -141,7 +136,7 @@ class EtcdSource:
     async def auth_status(self) -> Users:
         """Returns the auth revision, and whether authentication is enabled. The call adds an entry to etcd's Raft
         log."""
-        return await with_retries(self._auth_status)
+        return await with_retries(self._auth_status, TOOL_STEP)
 
     async def _auth_status(self) -> Users:
         try:
@@ -218,11 +213,11 @@ class EtcdSource:
 
     async def may_have_v2(self) -> bool:
         """Returns whether this release has the v2 API, which etcd 3.6 removed."""
-        status = await with_retries(lambda: self._connection.call(api.STATUS, rpc.StatusRequest()))
+        status = await with_retries(lambda: self._connection.call(api.STATUS, rpc.StatusRequest()), TOOL_STEP)
         return status.version.startswith(("3.4.", "3.5."))
 
     async def _members(self) -> rpc.MemberListResponse:
-        return await with_retries(lambda: self._connection.call(api.MEMBER_LIST, rpc.MemberListRequest()))
+        return await with_retries(lambda: self._connection.call(api.MEMBER_LIST, rpc.MemberListRequest()), TOOL_STEP)
 
     async def member_ids(self) -> set[int]:
         return {member.ID for member in (await self._members()).members}
@@ -271,13 +266,13 @@ class EtcdSource:
                         peers[url] = member.ID
         return list({peers[url]: url for url in await listening_endpoints(self._connection, list(peers))}.values())
 
-    async def read_quotas(self, endpoints: Sequence[str], log: Callable[[str], None]) -> None:
+    async def read_quotas(self, endpoints: Sequence[str], log: Log) -> None:
         """Reads the members' quotas, and raises unless each member has FREE_QUOTA_BYTES of its quota free."""
         for endpoint, status in zip(endpoints, await self._statuses(endpoints), strict=True):
             try:  # Only etcd 3.6 and later report the quota in their status.
                 quota = status.dbSizeQuota or await self._connection.metric("etcd_server_quota_backend_bytes", endpoint)
             except ReplicationError as error:
-                log(f"Cannot check the quota: make sure that {FREE_QUOTA_BYTES >> 20} MiB of it are free. {error}")
+                log.warn(f"Cannot check the quota: make sure that {FREE_QUOTA_BYTES >> 20} MiB of it are free. {error}")
             else:
                 self._quotas[endpoint] = int(quota)
         await self._require_free_quota()
@@ -293,7 +288,9 @@ class EtcdSource:
 
     async def _statuses(self, endpoints: Iterable[str]) -> list[rpc.StatusResponse]:
         call = partial(self._connection.call, api.STATUS, rpc.StatusRequest())
-        return await gather_or_cancel(*(with_retries(partial(call, endpoint=endpoint)) for endpoint in endpoints))
+        return await gather_or_cancel(
+            *(with_retries(partial(call, endpoint=endpoint), TOOL_STEP) for endpoint in endpoints)
+        )
 
     async def _status(self, endpoint: str) -> rpc.StatusResponse | None:
         try:
@@ -313,7 +310,7 @@ class EtcdSource:
         if final.users != users:
             raise ReplicationError(USERS_CHANGED)
         await self._require_free_quota()
-        final.leases.extend(await with_retries(self._leases))
+        final.leases.extend(await with_retries(self._leases, TOOL_STEP))
         return final
 
     async def _leases(self) -> list[rpc.LeaseGrantRequest]:
@@ -374,7 +371,7 @@ class EtcdSource:
 
     async def _alarm(self, action: rpc.AlarmRequest.AlarmAction, attempt: Attempt) -> None:
         request = rpc.AlarmRequest(action=action, memberID=attempt.id, alarm=rpc.CORRUPT)
-        await with_retries(lambda: self._connection.call(api.ALARM, request))
+        await with_retries(lambda: self._connection.call(api.ALARM, request), TOOL_STEP)
 
 
 Source = OperatorClient | EtcdSource
@@ -389,7 +386,7 @@ async def open_source(connection: Connection) -> Source:
     """Returns the client that suits the source, etcd or kvorum. Raises unless the user has the root role."""
     if await _has_operator_service(connection):
         return OperatorClient(connection)
-    await with_retries(lambda: connection.call(api.ROLE_LIST, rpc.AuthRoleListRequest()))
+    await with_retries(lambda: connection.call(api.ROLE_LIST, rpc.AuthRoleListRequest()), TOOL_STEP)
     return EtcdSource(connection)
 
 

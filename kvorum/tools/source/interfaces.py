@@ -9,18 +9,20 @@ data.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol
 
 from google.protobuf.message import Message
 
 from kvorum.client.api import Method
 from kvorum.client.interfaces import Timeout
+from kvorum.client.retry_loop import TOOL_STEP, TemporaryFailure
 from kvorum.errors import Status
 from kvorum.pb.operator_pb2 import Attempt, Users
 from kvorum.pb.rpc_pb2 import WatchCreateRequest
+from kvorum.tools.log import Log
 from kvorum.tools.tasks import gather_or_cancel
 
 if TYPE_CHECKING:
@@ -30,9 +32,9 @@ if TYPE_CHECKING:
 IN_PROGRESS: Final = (Attempt.OPEN, Attempt.SEALED)
 """The phases in which an attempt at a cutover can still promote the replica, so that its source may be frozen."""
 
-MAX_ATTEMPTS: Final = 5
-"""The number of times that a step is tried before its error is raised."""
-RETRY_DELAY_S: Final = 0.2
+MAX_ATTEMPTS: Final = int(TOOL_STEP.max_attempts)
+"""The number of times that a step with its own loop is tried before its error is raised."""
+RETRY_DELAY_S: Final = TOOL_STEP.backoff.first_s
 """The pause between those tries."""
 
 
@@ -44,7 +46,7 @@ class ReplicationError(Exception):
         self.status = status
 
 
-class TransientError(ReplicationError):
+class TransientError(ReplicationError, TemporaryFailure):
     """A failure that a retry may resolve. If the call was a write, it may have been applied."""
 
 
@@ -99,7 +101,8 @@ class Connection(Protocol):
     async def is_listening(self, endpoint: str) -> bool: ...
 
 
-class Host(NamedTuple):
+@dataclass(frozen=True, kw_only=True)
+class Host(Log):
     """The name, clock, randomness and log of the process that runs the replicator or the backup."""
 
     name: str
@@ -107,20 +110,9 @@ class Host(NamedTuple):
     """Returns the Unix time in milliseconds. Timeouts use the event loop's clock instead."""
     new_id: Callable[[], int]
     """Returns a random positive 63-bit number."""
-    log: Callable[[str], None]
 
 
 async def listening_endpoints(connection: Connection, endpoints: Sequence[str]) -> list[str]:
     """Returns those of the endpoints that accept a connection."""
     results = await gather_or_cancel(*map(connection.is_listening, endpoints))
     return [endpoint for endpoint, listens in zip(endpoints, results, strict=True) if listens]
-
-
-async def with_retries[T](step: Callable[[], Awaitable[T]]) -> T:
-    """Runs an idempotent step, and retries it after a TransientError until it has tried MAX_ATTEMPTS times."""
-    for _ in range(MAX_ATTEMPTS - 1):
-        try:
-            return await step()
-        except TransientError:
-            await asyncio.sleep(RETRY_DELAY_S)
-    return await step()

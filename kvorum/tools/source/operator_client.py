@@ -34,6 +34,7 @@ from kvorum.client.operator_api import (
     REPLICATE,
     UPDATE_CLUSTER,
 )
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.pb.operator_pb2 import (
     Attempt,
     CatalogEntry,
@@ -52,7 +53,7 @@ from kvorum.pb.operator_pb2 import (
 )
 from kvorum.pb.rpc_pb2 import HashKVRequest, HashKVResponse
 from kvorum.tools.source.batches import RawWatchResponse, watch_all
-from kvorum.tools.source.interfaces import Connection, Fenced, Host, ReplicationError, TransientError, with_retries
+from kvorum.tools.source.interfaces import Connection, Fenced, Host, ReplicationError, TransientError
 
 QUEUE_TIMEOUT_S: Final = 120.0
 """This timeout replaces the command's for a description that is known to wait behind a keyspace's queued writes."""
@@ -113,11 +114,11 @@ class OperatorClient:
             # A retry joins the end of the queue, so with the same timeout it might never succeed.
             return await self._connection.call(DESCRIBE, request, timeout=QUEUE_TIMEOUT_S)
 
-        return await with_retries(attempt)
+        return await with_retries(attempt, TOOL_STEP)
 
     async def peek(self) -> Description:
         """Returns a description without waiting for the copy's `queued_writes`, whose effects it therefore lacks."""
-        return await with_retries(self._describe_immediately)
+        return await with_retries(self._describe_immediately, TOOL_STEP)
 
     async def _describe_immediately(self) -> Description:
         return await self._connection.call(DESCRIBE, DescribeRequest(immediate=True))
@@ -139,7 +140,7 @@ class OperatorClient:
         if request.settings.revoked_names and not entry.settings.revoked_names:
             await self.enable_revoked_names()
         try:
-            return await with_retries(lambda: self._connection.call(method, request))
+            return await with_retries(lambda: self._connection.call(method, request), TOOL_STEP)
         except ReplicationError as error:
             if method is CONFIGURE and error.status and error.status.code == errors.Code.UNIMPLEMENTED:
                 raise ReplicationError(f"{UNSUPPORTED}; {error}", error.status) from None
@@ -175,7 +176,7 @@ class OperatorClient:
         """Returns the cluster's released names. Only the default keyspace has this method and the next."""
         try:
             return await read_released(
-                lambda request: with_retries(partial(self._connection.call, LIST, request)), ReleasedList()
+                lambda request: with_retries(partial(self._connection.call, LIST, request), TOOL_STEP), ReleasedList()
             )
         except ValueError as error:
             raise TransientError(str(error)) from None
@@ -192,7 +193,7 @@ class OperatorClient:
 
     async def _call_if_supported(self, method: Method[Any, Any], request: Any, unsupported_text: str) -> Any:
         try:
-            return await with_retries(lambda: self._connection.call(method, request))
+            return await with_retries(lambda: self._connection.call(method, request), TOOL_STEP)
         except ReplicationError as error:
             if error.status is None or error.status.code != errors.Code.UNIMPLEMENTED:
                 raise

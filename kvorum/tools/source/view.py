@@ -120,11 +120,11 @@ class CatalogView:
                 self.failures += 1
                 self._full_poll_at = -inf
                 if not logged:
-                    self._host.log(f"Retrying: {error}")
+                    self._host.retrying(error)
                 logged = str(error)
             else:
                 if logged:
-                    self._host.log(f"The {role} responds again")
+                    self._host.info(f"The {role} responds again")
                 logged = ""
 
     async def poll(self, role: str) -> None:

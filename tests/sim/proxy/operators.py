@@ -31,10 +31,10 @@ class Operator:
         self.loop = world.new_process(NAME)
         self.loop.host.certificate = Certificate("root", 0)
         self._host = Host(
-            NAME,
+            name=NAME,
             now_ms=lambda: int(world.now_s * 1000),
             new_id=lambda: world.scheduler.random.getrandbits(63),
-            log=lambda text: world.note(NAME, text),
+            write=lambda _kind, text: world.note(NAME, text),
         )
         self._catalogs = {cluster: CatalogClient(_connect(cluster), self._host) for cluster in clusters}
         self._default = self._catalogs[clusters[0]]

@@ -12,10 +12,11 @@ from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.cli.tables import format_size
 from kvorum.client.operator_api import DESCRIBE, RESTORE
-from kvorum.ctl.context import OperatorContext, log, operator_command
+from kvorum.ctl.context import OperatorContext, operator_command
 from kvorum.ctl.session import create_client
+from kvorum.ctl.stderr import log
 from kvorum.ctl.subcommands.cluster.restore import POLL_S, ClusterRuns, WaitingMembers, wait_for_members
-from kvorum.errors import Code
+from kvorum.errors import MEMBERS_MUST_RESPOND, Code
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest
 from kvorum.pb.operator_pb2 import DescribeRequest, RestoreRecord
 from kvorum.pb.rpc_pb2 import AlarmType
@@ -44,7 +45,7 @@ async def init_from_etcd(context: OperatorContext) -> None:
         raise CommandFailed(str(error), hint=ONLY_UNCHECKED if request.cluster_id else "") from None
     cluster = await OperatorClient(context.keyspaces.connection).peek()
     for alarm in cluster.alarms:
-        log(f"Warning: the cluster has a {AlarmType.Name(alarm.alarm)} alarm. See `kvorumctl cluster status`.")
+        log.warn(f"Warning: the cluster has a {AlarmType.Name(alarm.alarm)} alarm. See `kvorumctl cluster status`.")
     names = sorted(member.name for member in members)
     cluster_id = f"{cluster.header.cluster_id:x}"
     revision = cluster.header.revision
@@ -67,12 +68,12 @@ async def _convert(waiting: WaitingMembers, request: RestoreRequest) -> None:
     try:
         state = await waiting.call(RESTORE, request)
     except CommandFailed as error:
-        if "every listed member must respond" in error.text:
+        if MEMBERS_MUST_RESPOND in error.text:
             error.hint = f"{INSTALL_FIRST} To return to etcd, add --abort there."
         raise
     request.cluster_id = state.cluster_id
     size_bytes = state.etcd.size_bytes
-    log(
+    log.info(
         f"Converting {format_size(size_bytes)} from {state.source_name}, whose log is the most recent: "
         f"term {state.etcd.last_term}, index {state.etcd.last_index}"
     )

@@ -1,12 +1,14 @@
 """`kvorumctl cluster init`: has a waiting member create the cluster, and waits until that serves."""
 
 import sys
-import time
+from functools import partial
 from typing import Final
 
 from kvorum import EtcdError
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
+from kvorum.client.interfaces import Deadline
 from kvorum.client.operator_api import INIT
+from kvorum.client.retry_loop import WAITING_MEMBER, with_blocking_retries
 from kvorum.ctl.session import Session, to_command_error
 from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.subcommands.cluster.flags import RESTORE_FLAGS
@@ -15,11 +17,8 @@ from kvorum.errors import Code
 from kvorum.pb.join_pb2 import InitRequest, InitResponse
 from kvorum.pb.rpc_pb2 import MemberListRequest
 
-RETRY_S: Final = 0.2
 MIN_TIMEOUT_S: Final = 15.0
 """The member makes three rounds of calls, and each waits for an unresponsive peer for some seconds."""
-
-TEMPORARY: Final = (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.RESOURCE_EXHAUSTED)
 
 
 def init(invocation: Invocation) -> None:
@@ -50,27 +49,35 @@ def _init_empty(invocation: Invocation) -> None:
     """
     session = Session(invocation)
     client = session.unauthenticated_client  # no user exists yet
-    deadline = time.monotonic() + invocation.flags["wait"] / 1e9
+    call = partial(client.call, INIT, InitRequest(), timeout=MIN_TIMEOUT_S)
+    deadline = Deadline(invocation.flags["wait"] / 1e9)
     created: InitResponse | None = None
     reported = ""
-    while True:
-        try:
-            created = client.call(INIT, InitRequest(), timeout=MIN_TIMEOUT_S)
-        except EtcdError as error:
-            if error.code == Code.UNIMPLEMENTED:
-                break
-            if error.code not in TEMPORARY:
-                raise CommandFailed(error.message) from None
-            if time.monotonic() >= deadline:
-                failure = to_command_error(error)
-                hint = "" if error.maybe_applied else failure.hint  # it need not be checked before a retry
-                failure.hint = f"{hint} It is safe to repeat this command.".lstrip()
-                raise failure from None
-            if created is None and error.message != reported:
-                reported = error.message
-                sys.stderr.write(f"Retrying: {reported}\n{tls_hint(reported)}".rstrip() + "\n")
-            time.sleep(RETRY_S)
+
+    def report(error: Exception) -> None:
+        nonlocal reported
+        if created is None and isinstance(error, EtcdError) and error.message != reported:
+            reported = error.message
+            sys.stderr.write(f"Retrying: {reported}\n{tls_hint(reported)}".rstrip() + "\n")
+
+    try:
+        while True:
+            created = with_blocking_retries(
+                call, WAITING_MEMBER, is_expired=lambda: deadline.is_expired, on_retry=report
+            )
+    except EtcdError as error:
+        if error.code != Code.UNIMPLEMENTED:
+            raise _failure(error) from None
     _show(session, created)
+
+
+def _failure(error: EtcdError) -> CommandFailed:
+    if not WAITING_MEMBER.is_temporary(error):
+        return CommandFailed(error.message)
+    failure = to_command_error(error)
+    hint = "" if error.maybe_applied else failure.hint  # it need not be checked before a retry
+    failure.hint = f"{hint} It is safe to repeat this command.".lstrip()
+    return failure
 
 
 def _show(session: Session, created: InitResponse | None) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
@@ -20,10 +21,13 @@ from kvorum.base.protocol.bumps import DEFAULT_BUMP, WRONG_CLOCK, clock_revision
 from kvorum.base.protocol.restored import as_restored, awaiting_promotion
 from kvorum.base.times import format_time
 from kvorum.client import api
+from kvorum.client.interfaces import Deadline
 from kvorum.client.operator_api import RESTORE, UPLOAD
-from kvorum.ctl.context import OperatorContext, log, operator_command
+from kvorum.client.retry_loop import WAITING_MEMBER, with_retries
+from kvorum.ctl.context import OperatorContext, operator_command
 from kvorum.ctl.session import create_client
-from kvorum.ctl.subcommands.cluster.init import MIN_TIMEOUT_S, TEMPORARY
+from kvorum.ctl.stderr import log
+from kvorum.ctl.subcommands.cluster.init import MIN_TIMEOUT_S
 from kvorum.ctl.subcommands.cluster.restore_revocations import (
     Outcome,
     release_names,
@@ -63,42 +67,45 @@ class WaitingMembers:
 
     async def call(self, method: api.Method[Any, RestoreResponse], request: Any) -> RestoreResponse:
         """Returns the member's response. Raises ClusterRuns and CommandFailed."""
-        deadline, reported = time.monotonic() + self._wait_s, ""
         timeout_s = CALL_TIMEOUT_S if method is UPLOAD or request.from_etcd else MIN_TIMEOUT_S
-        while True:
-            try:
-                return await self._client.call(method, request, timeout=timeout_s)
-            except EtcdError as error:
-                if error.code == Code.UNIMPLEMENTED:
-                    raise ClusterRuns from None
-                if error.code not in TEMPORARY:
-                    raise CommandFailed(error.message) from None
-                if time.monotonic() >= deadline:
-                    raise CommandFailed(error.message, hint=f"{tls_hint(error.message)} {REPEAT}".lstrip()) from None
-                if error.message != reported:
-                    reported = error.message
-                    log(f"Retrying: {reported}")
-            await asyncio.sleep(POLL_S)
+        call = partial(self._client.call, method, request, timeout=timeout_s)
+        deadline = Deadline(self._wait_s)
+        reported = ""
+
+        def report(error: Exception) -> None:
+            nonlocal reported
+            if isinstance(error, EtcdError) and error.message != reported:
+                reported = error.message
+                log.retrying(reported)
+
+        try:
+            return await with_retries(call, WAITING_MEMBER, is_expired=lambda: deadline.is_expired, on_retry=report)
+        except EtcdError as error:
+            if error.code == Code.UNIMPLEMENTED:
+                raise ClusterRuns from None
+            if not WAITING_MEMBER.is_temporary(error):
+                raise CommandFailed(error.message) from None
+            raise CommandFailed(error.message, hint=f"{tls_hint(error.message)} {REPEAT}".lstrip()) from None
 
     async def require_empty(self) -> RestoreResponse:
         """Raises as `call` unless all members wait without data."""
         try:
             return await self.call(RESTORE, RestoreRequest())
         except ClusterRuns:
-            log("A member has data already, so nothing is restored. Checking whether that is from this source")
+            log.info("A member has data already, so nothing is restored. Checking whether that is from this source")
             raise
 
     async def restore(self, snapshot: Snapshot, plan: RestorePlan) -> None:
         """Sends the snapshot to all members, and waits until they have restored it and created the cluster."""
         state = await self.call(RESTORE, RestoreRequest(plan=plan))
         poll = RestoreRequest(plan=plan, cluster_id=state.cluster_id)
-        log(f"Sending {format_size(plan.size_bytes)} to the members")
+        log.info(f"Sending {format_size(plan.size_bytes)} to the members")
         with ProgressBar("sending", plan.size_bytes) as progress:
             while (offset := state.received_bytes) < plan.size_bytes:
                 data = snapshot.read(offset, CHUNK_BYTES)
                 state = await self.call(UPLOAD, UploadRequest(cluster_id=poll.cluster_id, offset=offset, data=data))
                 progress.advance(state.received_bytes - offset)
-        log("Restoring the snapshot on all members")
+        log.info("Restoring the snapshot on all members")
         with ProgressBar("restoring", plan.size_bytes) as progress:
             while not state.is_committed:
                 await asyncio.sleep(POLL_S)
@@ -107,7 +114,7 @@ class WaitingMembers:
                 if state.received_bytes < plan.size_bytes:
                     raise CommandFailed("a member has lost the snapshot in a restart", hint=REPEAT)
                 progress.advance(state.restored_bytes - restored_bytes)
-        log("The cluster has the source's data and users. Waiting for its members to vote")
+        log.info("The cluster has the source's data and users. Waiting for its members to vote")
 
 
 @operator_command
@@ -155,7 +162,7 @@ async def restore(context: OperatorContext) -> None:
 
 def _warn_of_wrong_clock(revision: int, plan: RestorePlan) -> None:
     if plan.min_revision and revision >= plan.min_revision + DEFAULT_BUMP:
-        log(f"Warning: {WRONG_CLOCK}, which shows {format_time(plan.record.unix_ms)}.")
+        log.warn(f"Warning: {WRONG_CLOCK}, which shows {format_time(plan.record.unix_ms)}.")
 
 
 async def _restored_keyspaces(context: OperatorContext) -> list[CatalogEntry]:
@@ -212,7 +219,7 @@ async def _confirm_omissions(context: OperatorContext, omissions: Sequence[str])
         return
     text = "The restored cluster will lack data:\n" + "\n".join(f"- {omission}" for omission in omissions)
     if context.flags["allow-incomplete"]:
-        log(text)
+        log.info(text)
     elif context.flags["yes"]:
         raise CommandFailed(text, hint="Nothing was changed. To accept that, add --allow-incomplete.")
     else:
@@ -222,21 +229,23 @@ async def _confirm_omissions(context: OperatorContext, omissions: Sequence[str])
 async def _confirm_contents(context: OperatorContext, contents: Contents) -> None:
     """Reports what the restore leaves out, and asks before it would activate a keyspace."""
     if contents.is_from_etcd:
-        log("A snapshot of etcd has no v2 keys. `kvorumctl migrate` copies any from a running etcd.")
+        log.info("A snapshot of etcd has no v2 keys. `kvorumctl migrate` copies any from a running etcd.")
     if not context.flags["replica"]:
         await _confirm_activation(context, awaiting_promotion([as_restored(entry) for entry in contents.entries]))
         return
     if any(entry.name for entry in contents.entries):
-        log("The replica gets the named keyspaces from `kvorumctl replica follow --all-keyspaces`.")
+        log.info("The replica gets the named keyspaces from `kvorumctl replica follow --all-keyspaces`.")
     if contents.has_v2:
-        log("Warning: a replica has no v2 keys or users. Before a cutover, copy the keys with `kvorumctl migrate`.")
+        log.warn(
+            "Warning: a replica has no v2 keys or users. Before a cutover, copy the keys with `kvorumctl migrate`."
+        )
 
 
 async def _confirm_activation(context: OperatorContext, entries: Sequence[CatalogEntry]) -> None:
     if not entries or not context.flags["activate"]:
         return
     if frozen := [entry for entry in entries if entry.restored.state == CatalogEntry.FROZEN]:
-        log(f"Warning: these were in a move or cutover, and are probably active elsewhere: {_names(frozen)}")
+        log.warn(f"Warning: these were in a move or cutover, and are probably active elsewhere: {_names(frozen)}")
     leases = "Their leases are revoked, with their keys; --keep-leases keeps them."
     if context.flags["keep-leases"]:
         leases = "Their leases are kept, so two clients may hold one lock."
@@ -347,7 +356,7 @@ def _show(
     text += "".join(f"{outcome}\n" for outcome in revocations if not outcome.error)
     warnings = [*_warnings(cluster), *(str(outcome) for outcome in revocations if outcome.error)]
     for warning in warnings:
-        log(f"Warning: {warning}.")
+        log.warn(f"Warning: {warning}.")
     fields = {"cluster_id": cluster_id, "members": names, "created": is_new, "revision": cluster.header.revision}
     fields["revocations"] = [outcome._asdict() for outcome in revocations]
     context.show(text, fields | {"activated": [entry.name for entry in activated], "warnings": warnings})

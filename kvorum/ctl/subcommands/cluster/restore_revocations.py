@@ -12,6 +12,7 @@ from kvorum.base.protocol.identities import EXPIRY_MARGIN_S
 from kvorum.base.quoting import quoted
 from kvorum.base.tenancy.tenant_settings import settings_error
 from kvorum.client.operator_api import REVOKE
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.ctl.admin.keyspace_settings import edit_settings
 from kvorum.ctl.context import OperatorContext
 from kvorum.pb.operator_pb2 import (
@@ -25,7 +26,7 @@ from kvorum.pb.operator_pb2 import (
     Settings,
 )
 from kvorum.tools.backup.layout import keyspace_label
-from kvorum.tools.source.interfaces import ReplicationError, TransientError, with_retries
+from kvorum.tools.source.interfaces import ReplicationError, TransientError
 from kvorum.tools.source.operator_client import OperatorClient
 
 type _Lists = Identities | Settings
@@ -73,7 +74,9 @@ async def revoke_in_cluster(context: OperatorContext, newest: _Lists) -> list[Ou
         if names := _names(items):
             await operator.edit_revocations(EditRevocationsRequest(revoke_names=names))
         if certificates := _certificates(items):
-            await with_retries(partial(connection.call, REVOKE, RevokeRequest(certificates=certificates, now_s=now_s)))
+            await with_retries(
+                partial(connection.call, REVOKE, RevokeRequest(certificates=certificates, now_s=now_s)), TOOL_STEP
+            )
 
     current = (await operator.describe(users=True)).users.identities
     return await _add("", _missing(newest, current, now_s), send)

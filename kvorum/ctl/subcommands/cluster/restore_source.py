@@ -20,7 +20,7 @@ from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.times import format_time
 from kvorum.ctl.admin.backups import log_warnings, open_backup, target_of, write_interruptibly
-from kvorum.ctl.context import log
+from kvorum.ctl.stderr import log
 from kvorum.pb.backup_pb2 import Timeline
 from kvorum.pb.operator_pb2 import CatalogEntry, RestoreRecord
 from kvorum.tools.backup.export import moment_ms, replay_cluster
@@ -121,7 +121,7 @@ class BackupSource:
             omissions = [warning for warning in warnings if isinstance(warning, Omission)]
             log_warnings([warning for warning in warnings if warning not in omissions])
             at = format_time(moment_ms(moments, target))
-            log(f"The backup has revision {moments[0].revision}, and nothing newer than {at}")
+            log.info(f"The backup has revision {moments[0].revision}, and nothing newer than {at}")
             with path.open("rb") as file:
                 if os.name == "posix":  # a killed command then leaves no unencrypted copy behind
                     path.unlink()

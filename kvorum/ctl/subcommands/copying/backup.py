@@ -34,17 +34,10 @@ from kvorum.ctl.admin.backups import (
     target_of,
     write_interruptibly,
 )
-from kvorum.ctl.context import (
-    EXIT_RESEED,
-    WATCH_WINDOW_BYTES,
-    OperatorContext,
-    log,
-    now_ms,
-    operator_command,
-    show_status,
-)
+from kvorum.ctl.context import EXIT_RESEED, WATCH_WINDOW_BYTES, OperatorContext, now_ms, operator_command, show_status
 from kvorum.ctl.session import Session, argument_bytes, create_client
 from kvorum.ctl.settings import reject_keyspace, tls_of
+from kvorum.ctl.stderr import log
 from kvorum.ctl.subcommands.copying.renewed_certificate import watch_certificate
 from kvorum.ctl.text import backup_reports as reports
 from kvorum.errors import Code
@@ -109,8 +102,8 @@ async def follow(context: OperatorContext) -> None:
     except BackupError as error:
         raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS if isinstance(error, WrongKey) else 1) from None
     except asyncio.CancelledError:
-        log("Stopped")
-        log("A kvorum cluster keeps expecting a backup. If this was its last one, run `kvorumctl backup forget`")
+        log.info("Stopped")
+        log.info("A kvorum cluster keeps expecting a backup. If this was its last one, run `kvorumctl backup forget`")
 
 
 @operator_command

@@ -22,9 +22,10 @@ from kvorum.base.cli.terminal import supports_escapes
 from kvorum.base.quoting import quoted
 from kvorum.client import api
 from kvorum.client.exceptions import RolledBack
+from kvorum.client.retry_loop import MIRROR, with_retries
 from kvorum.client.values import Change, Event, KeyValue
 from kvorum.ctl.context import on_first_signal
-from kvorum.ctl.long_jobs import RETRY_DELAY_S, map_concurrently, with_retries
+from kvorum.ctl.long_jobs import map_concurrently
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, client_kwargs, create_client
 from kvorum.ctl.settings import EXIT_NO_LOGIN, Tls, parse_user
 from kvorum.ctl.subcommands.copying.mirror_leases import MirrorLeases
@@ -411,7 +412,7 @@ class Mirror:
         while self._leases is not None and self._leases.expired:
             lease = self._leases.expired.pop()
             try:
-                keys = (await with_retries(partial(self._source.lease_info, lease, keys=True))).keys
+                keys = (await with_retries(partial(self._source.lease_info, lease, keys=True), MIRROR)).keys
             except LeaseNotFound:
                 continue  # the watch reports the deletion of its keys
             mirrored_keys = [
@@ -425,7 +426,7 @@ class Mirror:
             await self._flush(0)
 
     async def _get_source_key(self, key: bytes) -> KeyValue | None:
-        return await with_retries(partial(self._source.get, key))
+        return await with_retries(partial(self._source.get, key), MIRROR)
 
     async def _add_event(self, event: Event) -> None:
         if not event.key.startswith(CHECKPOINT_PREFIX):
@@ -456,7 +457,7 @@ class Mirror:
                     raise
                 await _map_leases(ops, self._leases.regrant_lease)
             except Unavailable, Timeout:  # the transaction is idempotent
-                await asyncio.sleep(RETRY_DELAY_S)
+                await asyncio.sleep(MIRROR.backoff.first_s)
         self.revision = revision or self.revision
 
     async def check(self) -> int:

@@ -9,8 +9,9 @@ from functools import partial
 from typing import Final
 
 from kvorum import AsyncClient, EtcdError, LeaseNotFound, errors
+from kvorum.client.retry_loop import MIRROR, with_retries
 from kvorum.client.values import LeaseInfo
-from kvorum.ctl.long_jobs import map_concurrently, with_retries
+from kvorum.ctl.long_jobs import map_concurrently
 
 CHECKS_PER_TTL: Final = 4
 
@@ -42,7 +43,7 @@ class MirrorLeases:
         if not lease or lease in self._ttls:
             return lease
         try:
-            info = await with_retries(lambda: self._source.lease_info(lease))
+            info = await with_retries(lambda: self._source.lease_info(lease), MIRROR)
         except LeaseNotFound:
             return 0
         await self._grant(lease, info.granted_ttl)
@@ -54,20 +55,20 @@ class MirrorLeases:
 
         async def source_info(lease: int) -> LeaseInfo | None:
             try:
-                return await with_retries(partial(self._source.lease_info, lease, keys=True))
+                return await with_retries(partial(self._source.lease_info, lease, keys=True), MIRROR)
             except LeaseNotFound:
                 return None
 
-        async for lease in map_concurrently(source_info, await with_retries(self._source.leases)):
+        async for lease in map_concurrently(source_info, await with_retries(self._source.leases, MIRROR)):
             if lease is not None and any(key.startswith(prefix) for key in lease.keys):
                 self._track(lease.id, lease.granted_ttl)
-                await with_retries(partial(self._renew, lease.id))
+                await with_retries(partial(self._renew, lease.id), MIRROR)
 
     async def regrant_lease(self, lease: int) -> int:
         """Like `mirror_lease`, after the destination rejected a write because a lease was missing."""
         if lease not in self._ttls:
             return 0
-        await with_retries(lambda: self._renew(lease))
+        await with_retries(lambda: self._renew(lease), MIRROR)
         return lease if lease in self._ttls else 0
 
     def _track(self, lease: int, ttl: int) -> None:
@@ -77,7 +78,7 @@ class MirrorLeases:
 
     async def _grant(self, lease: int, ttl: int) -> None:
         try:
-            await with_retries(lambda: self._mirror.grant_lease(ttl, id=lease))
+            await with_retries(lambda: self._mirror.grant_lease(ttl, id=lease), MIRROR)
         except EtcdError as error:
             if errors.LEASE_EXIST.message not in error.message:
                 raise

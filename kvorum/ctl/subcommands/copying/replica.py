@@ -16,8 +16,9 @@ from kvorum.base.cli.revision_bump import explicit_bump
 from kvorum.base.protocol.restored import has_unknown_cause, state_before_restore
 from kvorum.ctl.admin.command_line import command_line
 from kvorum.ctl.admin.imports import new_importer
-from kvorum.ctl.context import OperatorContext, log, operator_command, prompt_yes_no, show_status
+from kvorum.ctl.context import OperatorContext, operator_command, prompt_yes_no, show_status
 from kvorum.ctl.settings import reject_unused_tls
+from kvorum.ctl.stderr import log
 from kvorum.ctl.subcommands.copying import replica_all
 from kvorum.ctl.subcommands.copying.flags import SEED
 from kvorum.ctl.subcommands.copying.replica_shell import run_stop_command, stop_command_problem
@@ -71,7 +72,7 @@ async def follow(context: OperatorContext) -> None:
     try:
         await (replica_all.follow if follows_all else _follow_one)(context, current.append)
     except asyncio.CancelledError:
-        log("Stopped")
+        log.info("Stopped")
 
 
 async def _follow_one(context: OperatorContext, on_start: Callable[[Follower], None]) -> None:
@@ -146,7 +147,7 @@ async def cutover(context: OperatorContext) -> None:
 
 
 async def _prompt_for_stop(endpoints: Sequence[str]) -> None:
-    log(f"etcd now rejects writes. Stop and disable every member: {', '.join(endpoints)}")
+    log.info(f"etcd now rejects writes. Stop and disable every member: {', '.join(endpoints)}")
     if not await prompt_yes_no('Type "yes" when none of them can start again: '):
         raise ReplicationError("stopping etcd was not confirmed")
 
@@ -176,7 +177,7 @@ async def abort(context: OperatorContext) -> None:
 
 
 def _log_frozen(context: OperatorContext) -> None:
-    log(recovery.frozen_notice(command_line(context, "replica", "abort")))
+    log.info(recovery.frozen_notice(command_line(context, "replica", "abort")))
 
 
 async def _can_abort_normally(target: Awaitable[OperatorClient], attempt_ids: list[int]) -> bool:
@@ -184,7 +185,7 @@ async def _can_abort_normally(target: Awaitable[OperatorClient], attempt_ids: li
     try:
         entry = (await (await target).describe()).entry
     except (TransientError, WrongRole) as error:
-        log(f"The replica is unavailable: {error}")
+        log.warn(f"The replica is unavailable: {error}")
         return False
     if entry.state == CatalogEntry.ACTIVE or (
         entry.state == CatalogEntry.FROZEN and entry.attempt.id not in attempt_ids

@@ -13,8 +13,9 @@ from kvorum.base.protocol.restored import awaiting_promotion
 from kvorum.ctl.admin.command_line import command_line
 from kvorum.ctl.admin.imports import concurrent_importers
 from kvorum.ctl.admin.results import report_results
-from kvorum.ctl.context import LOG_PROGRESS_S, OperatorContext, log
+from kvorum.ctl.context import LOG_PROGRESS_S, OperatorContext
 from kvorum.ctl.flags import SETTINGS
+from kvorum.ctl.stderr import log
 from kvorum.ctl.subcommands.copying.source import leftover_checker
 from kvorum.ctl.text.replica_status import cluster_promotion_warning, format_cluster_status, status_of
 from kvorum.pb.operator_pb2 import CatalogEntry
@@ -78,7 +79,7 @@ async def follow(context: OperatorContext, on_start: Callable[[ClusterFollower],
             await asyncio.sleep(LOG_PROGRESS_S)
             summary = follower.summary
             counts = ", ".join(f"{summary.activities.get(one, 0)} {one}" for one in Activity if one != Activity.IDLE)
-            log(f"Keyspaces: {counts}; lag {(context.host.now_ms() - summary.caught_up_ms) / 1000:.1f} s")
+            log.info(f"Keyspaces: {counts}; lag {(context.host.now_ms() - summary.caught_up_ms) / 1000:.1f} s")
 
     await run_with_background(follower.run(), report())
 
@@ -116,7 +117,7 @@ async def _is_available(target: CatalogClient) -> bool:
     try:
         await OperatorClient(target.connection).describe()
     except TransientError as error:
-        log(f"The replica is unavailable: {error}")
+        log.warn(f"The replica is unavailable: {error}")
         return False
     return True
 
@@ -141,7 +142,7 @@ async def promote_restored(context: OperatorContext, bump_revision: int | None, 
     entries = awaiting_promotion([copy.entry for copy in copies.values()])
     chosen = {entry.name or DEFAULT: copies[entry.name, entry.id] for entry in entries}
     if frozen := [name for name, copy in chosen.items() if copy.entry.restored.state == CatalogEntry.FROZEN]:
-        log(f"Warning: these were in a move or cutover, and are probably active elsewhere: {', '.join(frozen)}")
+        log.warn(f"Warning: these were in a move or cutover, and are probably active elsewhere: {', '.join(frozen)}")
     if chosen and not is_dry_run:
         leases = (
             f"All leases are revoked, and their {sum(one.leased_keys for one in chosen.values())} keys are deleted."

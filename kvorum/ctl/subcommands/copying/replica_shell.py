@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
-from kvorum.ctl.context import log
+from kvorum.ctl.stderr import log
 from kvorum.tools.source.interfaces import ReplicationError
 
 _SHELL: Final = "/bin/sh"
@@ -48,7 +48,7 @@ def stop_command_problem(command: str) -> str:
 
 
 async def run_stop_command(command: str, endpoints: Sequence[str]) -> None:
-    log(f"Stopping etcd at {', '.join(endpoints)}")
+    log.info(f"Stopping etcd at {', '.join(endpoints)}")
     process = await asyncio.create_subprocess_shell(command, stdout=sys.stderr)
     try:
         code = await process.wait()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from kvorum.ctl.context import OperatorContext, log, validate_name
+from kvorum.ctl.context import OperatorContext, validate_name
+from kvorum.ctl.stderr import log
 from kvorum.tools.replication.leftovers import LeftoverChecker
 from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.interfaces import Connection

@@ -20,8 +20,9 @@ from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES, folder_of
 from kvorum.client import api
 from kvorum.client.operator_api import USAGE
+from kvorum.client.retry_loop import FAIL_FAST, LONG_JOB
 from kvorum.ctl.admin.as_operator import operator_method
-from kvorum.ctl.long_jobs import OUTAGE_S, call, read_range
+from kvorum.ctl.long_jobs import call, read_range
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, create_client
 from kvorum.ctl.subcommands.data.tree import display_name
 from kvorum.errors import USER_EMPTY, Code
@@ -95,7 +96,7 @@ async def _query_member(
     is_first = True
     while request.key:
         try:
-            page = await call(client, method, request, 0 if is_first else OUTAGE_S)
+            page = await call(client, method, request, FAIL_FAST if is_first else LONG_JOB)
         except EtcdError as error:
             if error.code == Code.UNIMPLEMENTED and is_first:
                 return False

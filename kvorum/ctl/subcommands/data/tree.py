@@ -6,7 +6,6 @@ starts at its range end. Each child shown costs two small reads.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
@@ -15,9 +14,8 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocati
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.base.quoting import quoted
 from kvorum.client import api
-from kvorum.client.exceptions import Busy
 from kvorum.client.interfaces import Deadline
-from kvorum.client.retry import CALL_BACKOFF
+from kvorum.client.retry_loop import MANY_READS, with_blocking_retries
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 
@@ -89,16 +87,10 @@ def display_name(name: bytes) -> str:
 
 def _call_when_admitted(session: Session, request: RangeRequest) -> RangeResponse:
     """Waits out a rate limit for up to the command's timeout, because the reads of a tree can exceed it themselves."""
-    client, deadline, pause_s = session.client, Deadline(session.timeout_s), 0.0
+    call = partial(session.client.call, api.RANGE, request)
+    deadline = Deadline(session.timeout_s)
     with as_command_errors():
-        while True:
-            try:
-                return client.call(api.RANGE, request)
-            except Busy:
-                if deadline.is_expired:
-                    raise
-            pause_s = CALL_BACKOFF.after(pause_s)
-            time.sleep(pause_s)
+        return with_blocking_retries(call, MANY_READS, is_expired=lambda: deadline.is_expired)
 
 
 def tree(invocation: Invocation) -> None:

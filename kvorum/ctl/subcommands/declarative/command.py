@@ -84,7 +84,7 @@ async def apply(context: OperatorContext) -> None:
         plan = plan_apply(declaration, state, options)
     warnings = [f"{source}, line {line}: {text}" for line, text in declaration.warnings]
     for warning in _abridged([*warnings, *map(report.note_text, plan.warnings)], MAX_WARNINGS):
-        context.host.log(f"Warning: {warning}")
+        context.host.warn(f"Warning: {warning}")
     if session.format != "json":
         session.write(report.format_diff(plan))
         session.flush()
@@ -93,7 +93,7 @@ async def apply(context: OperatorContext) -> None:
         await _execute(connection.cluster, plan)
     if added := [quoted(name) for name in connection.cluster.added_without_roles]:
         names = ", ".join(_abridged(added, MAX_WARNINGS))
-        context.host.log(f"Warning: a server is older than 0.33.0, so watches may have ended for {names}")
+        context.host.warn(f"Warning: a server is older than 0.33.0, so watches may have ended for {names}")
     has_stored_settings = is_applied and plan.steps[Stage.CLUSTER]  # which has reported the overrides
     if declaration.cluster.lines and connection.default is not None and not has_stored_settings:
         connection.overrides = await report_overrides(context, connection.default.cluster_settings)

@@ -23,6 +23,7 @@ from kvorum.client.operator_api import (
     USAGE,
     USER_GET,
 )
+from kvorum.client.retry_loop import FAIL_FAST, LONG_JOB, with_retries
 from kvorum.client.values import Keyspace, KeyspaceSettings
 from kvorum.ctl import long_jobs
 from kvorum.ctl.admin.accounts import Scope, User, permissions_of
@@ -81,7 +82,7 @@ class LiveCluster:
     async def read(self, default: Description | None) -> State:
         """`default` is the result of `describe`. Raises EtcdError."""
         if default is not None:
-            return _member_state(default, await _with_retries(self._client.keyspaces))
+            return _member_state(default, await with_retries(self._client.keyspaces, LONG_JOB))
         is_kvorum = await self._call_if_served(USAGE, UsageRequest(key=b"\0")) is not None
         user_names = (await self._call(api.USER_LIST, rpc.AuthUserListRequest())).users
         role_names = (await self._call(api.ROLE_LIST, rpc.AuthRoleListRequest())).roles
@@ -91,7 +92,7 @@ class LiveCluster:
             Server.KEYSPACE if is_kvorum else Server.ETCD,
             {name: permissions_of(role.perm, role.per_user) for name, role in zip(role_names, roles, strict=True)},
             dict(zip(user_names, users, strict=True)),
-            auth_enabled=await _with_retries(self._client.auth_enabled),
+            auth_enabled=await with_retries(self._client.auth_enabled, LONG_JOB),
         )
 
     async def _read_user(self, name: str) -> User:
@@ -106,7 +107,7 @@ class LiveCluster:
 
     async def _call_if_served[Q: Message, R: Message](self, method: api.Method[Q, R], request: Q) -> R | None:
         try:
-            return await long_jobs.call(self._client, method, request, outage_s=0)
+            return await long_jobs.call(self._client, method, request, FAIL_FAST)
         except EtcdError as error:
             if error.code != Code.UNIMPLEMENTED:
                 raise
@@ -120,7 +121,7 @@ class LiveCluster:
         async def work(pending: Iterable[Step]) -> None:
             for step in pending:
                 try:
-                    await _with_retries(partial(self._execute, step))
+                    await with_retries(partial(self._execute, step), LONG_JOB)
                 except EtcdError as error:
                     done = _ALREADY_DONE.get(type(step))
                     if done is None or error.message != done.message:
@@ -184,7 +185,7 @@ class LiveCluster:
         try:
             await self._client.call(ADD_WITH_ROLES, request)
         except EtcdError as error:
-            if error.code == Code.UNIMPLEMENTED or "requires an upgrade" in error.message:
+            if error.code == Code.UNIMPLEMENTED or errors.NEEDS_UPGRADE in error.message:
                 return False
             raise
         return True
@@ -218,10 +219,6 @@ class LiveCluster:
     async def _revoke(self, role: str, scope: Scope) -> None:
         method: api.Method[Any, Any] = REVOKE_PER_USER if scope.per_user else api.ROLE_REVOKE_PERMISSION
         await self._client.call(method, method.request(role=role, key=scope.key, range_end=scope.range_end))
-
-
-async def _with_retries[T](request: Callable[[], Awaitable[T]]) -> T:
-    return await long_jobs.with_retries(request, long_jobs.Retries().wait)
 
 
 def _merged(settings: KeyspaceSettings) -> KeyspaceSettings:

@@ -16,9 +16,11 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocati
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.client import api
-from kvorum.ctl.context import log, on_first_signal, prompt_yes_no
+from kvorum.client.retry_loop import FAIL_FAST
+from kvorum.ctl.context import on_first_signal, prompt_yes_no
 from kvorum.ctl.long_jobs import call, read_range
 from kvorum.ctl.session import Session, create_client, parse_key_range, to_command_error
+from kvorum.ctl.stderr import log
 from kvorum.ctl.subcommands.revert.plan import (
     TXN_BYTES,
     Batcher,
@@ -71,7 +73,7 @@ class Revert:
     async def run(self) -> None:
         await self._session.log_in(self._client)
         request = RangeRequest(key=self._key, range_end=self._range_end, count_only=True)
-        header = (await call(self._client, api.RANGE, request, outage_s=0)).header
+        header = (await call(self._client, api.RANGE, request, FAIL_FAST)).header
         self._limits.max_ops = await probe_max_ops(self._client, self._key, self._limits.max_ops)
         with temporary_list() as batches:
             async with self._read_past(header) as past:
@@ -79,7 +81,7 @@ class Revert:
                 await self._plan(past, batches)
             self._report.plan(past, len(batches))
             if not (self._range_end or self._has_keys):
-                log(f"The key {quoted(self._key)} exists neither now nor at that revision. {_PREFIX_HINT}")
+                log.info(f"The key {quoted(self._key)} exists neither now nor at that revision. {_PREFIX_HINT}")
             if batches and not self._flags["dry-run"]:
                 await self._confirm()
                 await self._write(batches)
@@ -168,7 +170,7 @@ class Revert:
         if self._is_shown_as_atomic:
             self._is_shown_as_atomic = False
             self._session.flush()
-            log("The server rejected the single transaction. The revert takes several, so it is not atomic.")
+            log.info("The server rejected the single transaction. The revert takes several, so it is not atomic.")
             await self._confirm()
 
     async def _write(self, batches: DiskList[list[Write]]) -> None:

@@ -96,7 +96,7 @@ async def _revoke_in_keyspace(context: OperatorContext, certificate: RevokedCert
 
 
 async def _revoke_names(context: OperatorContext) -> None:
-    names, log = list(dict.fromkeys(context.flags["name"] or [""])), context.host.log
+    names = list(dict.fromkeys(context.flags["name"] or [""]))
     if error := revoked_names_error(names, MAX_REVOKED):
         raise CommandFailed(f"--name: {error}", EXIT_BAD_ARGUMENTS)
     entry = await selected_keyspace(context)
@@ -104,9 +104,11 @@ async def _revoke_names(context: OperatorContext) -> None:
     entries = [item.entry for item in (await context.keyspaces.catalog()).keyspaces]
     for other in (one for one in entries if one.name != keyspace):
         for name in set(names).intersection(other.settings.common_names).difference(other.settings.revoked_names):
-            log(f"Warning: at proxies, {quoted(name)} selects another keyspace. Repeat with --keyspace={other.name}.")
+            context.host.warn(
+                f"Warning: at proxies, {quoted(name)} selects another keyspace. Repeat with --keyspace={other.name}."
+            )
     for name in (name for name in names if "*" in name):
-        log(f"Warning: {quoted(name)} is revoked as an exact name, not as a pattern.")
+        context.host.warn(f"Warning: {quoted(name)} is revoked as an exact name, not as a pattern.")
     clients = await connected_clients(context, names)  # The revocation disconnects them.
     await edit_revocations(context, entry, EditRevocationsRequest(revoke_names=names))
     await warn_of_unknown_names(context, names, clients, [one for one in entries if one.state in SERVING])
@@ -121,7 +123,7 @@ async def _warn_of_proxy_names(context: OperatorContext, names: Sequence[str]) -
     for name, address, release in sorted({(worker.name, worker.address, worker.release) for worker in workers}):
         if name in names:
             label = escape(f"the proxy {name} at {address} (release {release})".encode())
-            context.host.log(f"Warning: {label} keeps working, because only its certificate's file can revoke it.")
+            context.host.warn(f"Warning: {label} keeps working, because only its certificate's file can revoke it.")
 
 
 @operator_command

@@ -32,7 +32,7 @@ async def connected_clients(context: OperatorContext, names: Sequence[str]) -> l
         try:
             return (await client.call(LIST_CLIENTS, query, endpoint=url)).clients
         except (EtcdError, ValueError) as error:
-            context.host.log(f"Warning: cannot list the clients of {url}: {error}")
+            context.host.warn(f"Warning: cannot list the clients of {url}: {error}")
             return ()
 
     async with create_client(AsyncClient, context.session.cluster_client_kwargs) as client:
@@ -57,7 +57,7 @@ async def warn_of_unknown_names(
         try:
             users = {user.name.decode(errors="replace") for user in (await keyspace.users()).users}
         except ReplicationError as error:
-            context.host.log(f"Warning: cannot search {keyspace_label(entry.name)} for the names: {error}")
+            context.host.warn(f"Warning: cannot search {keyspace_label(entry.name)} for the names: {error}")
             break
         for name in list(found):
             is_listed = name in users or name in entry.settings.common_names
@@ -68,7 +68,7 @@ async def warn_of_unknown_names(
             elif relation := _relation_to(entry, users, name, is_listed=is_listed):
                 found[name].append(relation)
     for name, places in found.items():
-        context.host.log(
+        context.host.warn(
             f"Warning: found no client named {quoted(name)} in {keyspace_label(selected)}, so check the spelling and "
             f"--keyspace. The name {', and '.join(places[:MAX_LISTED]) or 'is not known in any keyspace'}."
         )

@@ -48,7 +48,7 @@ async def _prepare_user(session: Session, name: str, gain: Gain | None) -> bool:
             await store_revoked_names(context, [name])
     except ReplicationError as error:
         raise CommandFailed(str(error)) from None
-    context.host.log(f"Revoked the name {quoted(name)}")
+    context.host.info(f"Revoked the name {quoted(name)}")
     return True
 
 

@@ -6,8 +6,9 @@ from typing import Final
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.protocol.v2_exposure import Exposure
 from kvorum.ctl.admin.survey import survey
-from kvorum.ctl.context import log, prompt_yes_no
+from kvorum.ctl.context import prompt_yes_no
 from kvorum.ctl.session import Session
+from kvorum.ctl.stderr import log
 from kvorum.pb.rpc_pb2 import AuthStatusRequest, MemberListRequest
 
 _CONSEQUENCES: Final = {
@@ -26,7 +27,7 @@ def confirm_v2_exposure(session: Session) -> None:
     consequence = _consequence(session)
     if consequence is None:
         return
-    log(consequence)
+    log.info(consequence)
     if not session.flags["yes"] and not asyncio.run(prompt_yes_no('Type "yes" to continue: ')):
         raise CommandFailed("not confirmed; nothing was changed", hint=_HINT)
 

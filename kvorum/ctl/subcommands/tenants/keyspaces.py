@@ -31,6 +31,7 @@ from kvorum.ctl.subcommands.tenants.own_status import read_own_status
 from kvorum.ctl.subcommands.tenants.released import report_released, warn_unless_released
 from kvorum.ctl.subcommands.tenants.tenant_flags import LIMITS, settings_from_flags, tenant_fields
 from kvorum.ctl.text.replica_status import format_status, status_of
+from kvorum.errors import IDENTITY_TAKEN
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
 from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.tools.replication.move import Move
@@ -103,7 +104,7 @@ def _format_size(size_bytes: int) -> str:
 def _warn_without_retention(context: OperatorContext, entry: CatalogEntry) -> None:
     has_retention = entry.settings.retention_seconds or entry.settings.retention_revisions
     if not has_retention and "auto-compaction-retention" not in context.flags.changed:
-        context.host.log(
+        context.host.warn(
             "Warning: the keyspace is not compacted automatically, whatever the cluster retains. Unless its clients "
             "compact, its history grows until writes fail (NOSPACE): run "
             f"`kvorumctl keyspace update {entry.name} --auto-compaction-retention=1h`."
@@ -123,7 +124,7 @@ def _explaining_tombstones(body: _Body) -> _Body:
         try:
             await body(context)
         except ReplicationError as error:
-            owner = re.search(r'kvorum: keyspace "(.+?)" has the ', str(error))
+            owner = re.search(IDENTITY_TAKEN.format(keyspace="(.+?)", identity=""), str(error))
             if owner is None or not await _has_moved(context, owner[1]):
                 raise
             hint = f"It has moved away. If it no longer uses that, run `kvorumctl keyspace delete {owner[1]}` here."
@@ -143,7 +144,7 @@ async def create(context: OperatorContext) -> None:
             raise
         await context.keyspaces.delete_tombstones(name)
         created = await context.keyspaces.create(name, settings, context.host.new_id())
-        context.host.log("Warning: a keyspace of this name has moved to another cluster, and this one is unrelated.")
+        context.host.warn("Warning: a keyspace of this name has moved to another cluster, and this one is unrelated.")
     _warn_without_retention(context, created.entry)
     context.show(f"Keyspace {created.entry.name} created\n", _fields(context, created))
 
@@ -207,7 +208,7 @@ async def update(context: OperatorContext) -> None:
     fields = _fields(context, await context.keyspaces.open(entry).peek())
     if "quota" in context.flags.changed and 0 < settings.quota_bytes <= fields["used_bytes"]:
         text = "Warning: the keyspace already holds {size}, so with a quota of {quota} it rejects writes (NOSPACE)."
-        context.host.log(text.format(**_humanize(fields)))
+        context.host.warn(text.format(**_humanize(fields)))
     context.show(f"Keyspace {entry.name} updated\n", fields)
 
 
@@ -246,7 +247,7 @@ async def _keep_name_reserved(context: OperatorContext, moved: CatalogEntry) -> 
     except TransientError:
         raise
     except ReplicationError as error:
-        context.host.log(
+        context.host.warn(
             f"Warning: cannot record that the keyspace has moved away: {error}. Remove it from this cluster's file, "
             "or `cluster apply` creates an empty one."
         )
@@ -266,7 +267,7 @@ def _open_snapshot(context: OperatorContext) -> Iterator[SnapshotFile]:
                 checksum.verify_checksum(opened.fileno(), progress.advance)
         if file.entry is not None and file.entry.state not in SERVING:
             state = state_name(file.entry)
-            context.host.log(
+            context.host.warn(
                 f'Warning: the file has keyspace {requested_name} in the state "{state}": its data may be outdated.'
             )
         yield file
@@ -283,12 +284,12 @@ async def import_(context: OperatorContext) -> None:
         await importer.prepare(file.size_bytes, as_replica=False)
         result = await importer.load(file, settings, context.host.new_id(), as_replica=False, bump_revision=bump)
         if file.original is not None:
-            context.host.log(
+            context.host.warn(
                 "Warning: this is a new keyspace, which rejects the original's --tenant certificates. They must be "
                 f"issued again: run `kvorumctl secret issue --tenant={importer.name}` for each."
             )
     _warn_without_retention(context, result.entry)
-    context.host.log(f"Warning: {bump_notice(bump)}.")
+    context.host.warn(f"Warning: {bump_notice(bump)}.")
     text = f"Keyspace {importer.name} imported at revision {result.header.revision}, with {result.keys} keys\n"
     context.show(text, _fields(context, result))
 
@@ -350,7 +351,7 @@ async def move(context: OperatorContext) -> None:
     if not context.flags["keep-source"]:  # A retired copy still has its names.
         await warn_unless_released(context, moved.entry.settings.common_names)
     if moved.entry.settings.authorities:
-        context.host.log(UNLISTED_TARGET)
+        context.host.warn(UNLISTED_TARGET)
     pause = "" if mover.pause_s is None else f"; writes paused for {mover.pause_s:.3f} s"
     text = f"Keyspace {name} moved at revision {moved.header.revision}, epoch {moved.entry.epoch}{pause}\n"
     context.show(text, {"name": name, **status_of(moved, context.host.now_ms()), "pause_seconds": mover.pause_s})

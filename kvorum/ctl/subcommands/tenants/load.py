@@ -48,7 +48,7 @@ async def _sample(
         try:
             catalogs[f"{member.id:x}"] = await _read_catalog(client, member.client_urls[0])
         except (EtcdError, ValueError) as error:  # A member may advertise an invalid URL.
-            context.host.log(f"Warning: the load omits member {member.name}: {error}")
+            context.host.warn(f"Warning: the load omits member {member.name}: {error}")
 
     await gather(*map(read, members))
     return sample_of(catalogs), [member for member in members if f"{member.id:x}" in catalogs]

@@ -8,7 +8,8 @@ from kvorum.ctl.admin.command_line import command_line
 from kvorum.ctl.admin.imports import concurrent_importers
 from kvorum.ctl.admin.proxies import move_check
 from kvorum.ctl.admin.results import report_results
-from kvorum.ctl.context import OperatorContext, log
+from kvorum.ctl.context import OperatorContext
+from kvorum.ctl.stderr import log
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.tools.replication.move import Move
 from kvorum.tools.replication.standby import switch
@@ -41,8 +42,8 @@ async def move_all(context: OperatorContext) -> None:
             await switch.abort_moves(source, target, mover, results)
         return
     async with reporting("The cluster serves no named keyspace") as results:
-        log(UNLISTED_TARGET)
+        log.warn(UNLISTED_TARGET)
         await switch.move_all(source, target, mover, results, keep_source=context.flags["keep-source"])
     default = await OperatorClient(source.connection).describe()
     if default.entry.state == CatalogEntry.ACTIVE and default.keys:
-        log(f"The default keyspace stays, with {default.keys} keys. `replica cutover` moves it to a replica")
+        log.info(f"The default keyspace stays, with {default.keys} keys. `replica cutover` moves it to a replica")

@@ -8,6 +8,7 @@ from kvorum import AsyncClient, EtcdError
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.protocol.keyspaces import UNSUPPORTED
 from kvorum.client.operator_api import USAGE
+from kvorum.client.retry_loop import FAIL_FAST
 from kvorum.ctl import long_jobs
 from kvorum.ctl.context import OperatorContext
 from kvorum.ctl.session import create_client, to_command_error
@@ -21,7 +22,7 @@ async def read_own_status(context: OperatorContext, name: str) -> dict[str, Any]
     """The quota, use and limits of the caller's keyspace. `name` is that keyspace's, or empty."""
     async with create_client(AsyncClient, context.session.cluster_client_kwargs) as client:
         try:
-            response = await long_jobs.call(client, USAGE, UsageRequest(key=b"\0", status=True), outage_s=0)
+            response = await long_jobs.call(client, USAGE, UsageRequest(key=b"\0", status=True), FAIL_FAST)
         except EtcdError as error:
             if error.code == Code.UNIMPLEMENTED:
                 raise CommandFailed(UNSUPPORTED) from None

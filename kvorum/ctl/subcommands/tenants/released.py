@@ -30,7 +30,7 @@ def _name_argument(context: OperatorContext) -> str:
 
 def _warn_if_full(context: OperatorContext, released: ReleasedList) -> None:
     if len(released.entries) >= MAX_RELEASED:
-        context.host.log(f"Warning: {FULL_LIST}. Lift the names whose certificates have expired.")
+        context.host.warn(f"Warning: {FULL_LIST}. Lift the names whose certificates have expired.")
 
 
 @operator_command
@@ -69,7 +69,7 @@ async def lift(context: OperatorContext) -> None:
 async def report_released(context: OperatorContext, names: Collection[str]) -> None:
     """Reports what has become of the common names that a keyspace has just lost."""
     for name in await warn_unless_released(context, names):
-        context.host.log(
+        context.host.info(
             f"Proxies deny the common name {quoted(name)} until a keyspace claims it, or "
             "`kvorumctl keyspace released lift` lets it into the default keyspace."
         )
@@ -83,7 +83,7 @@ async def warn_unless_released(context: OperatorContext, names: Collection[str])
     _warn_if_full(context, released)
     for name in names:
         if name not in released.entries:
-            context.host.log(
+            context.host.warn(
                 f"Warning: the common name {quoted(name)} may reach the default keyspace, because a member before "
                 "release 0.37.0 cannot record it. Deny it with `kvorumctl certificate revoke --name`, or after the "
                 "upgrade with `kvorumctl keyspace released add`."

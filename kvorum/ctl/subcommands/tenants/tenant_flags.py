@@ -44,14 +44,14 @@ def settings_from_flags(context: OperatorContext, base: Settings | None = None) 
         for item in matches:
             revoked.remove(item)
     for path in values("revoke-certificate"):
-        certificate = read_certificate(path, common_names, context.host.log)
+        certificate = read_certificate(path, common_names, context.host.warn)
         if all(item.digest != certificate.digest for item in revoked):
             revoked.append(certificate)
     if (error := settings_error(settings)) is not None:
         raise _bad_argument(error)
     for authority in added:
         if not is_authority(authority):
-            context.host.log(f'Warning: the authority "{authority}" is not a valid host, so no client will match it.')
+            context.host.warn(f'Warning: the authority "{authority}" is not a valid host, so no client will match it.')
     return settings
 
 
@@ -67,12 +67,12 @@ def _edit(identities: MutableSequence[str], kind: str, added: Sequence[str], rem
             identities.append(value)
 
 
-def read_certificate(path: str, common_names: Sequence[str], log: Callable[[str], None]) -> RevokedCertificate:
+def read_certificate(path: str, common_names: Sequence[str], warn: Callable[[str], None]) -> RevokedCertificate:
     from kvorum.ctl.certificate_files import read_client_certificate  # a large import
 
     entry, mark = read_client_certificate(path, common_names, "--revoke-certificate: ")
     if entry.name and entry.name not in common_names and mark is None:
-        log(
+        warn(
             f"Warning: the keyspace does not have the common name {entry.name!r} of {path}. "
             "Other keyspaces still accept it."
         )

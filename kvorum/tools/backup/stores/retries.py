@@ -14,6 +14,7 @@ from typing import Final
 
 from kvorum.base.backoff import Backoff
 from kvorum.tools.backup.interfaces import MissingObject, ObjectExists, ObjectStore, StoreFull, StoreUnavailable
+from kvorum.tools.log import Log
 
 BACKOFF: Final = Backoff(0.1, 5.0)
 COMMAND_TIMEOUT_S: Final = 300.0
@@ -28,7 +29,7 @@ class Retries:
     that is left is also logged every PROGRESS_S.
     """
 
-    def __init__(self, log: Callable[[str], None], timeout_s: float = inf) -> None:
+    def __init__(self, log: Log, timeout_s: float = inf) -> None:
         self._log = log
         self._timeout_s = timeout_s
         self._failing = 0
@@ -68,21 +69,21 @@ class Retries:
 
     def _log_response(self, has_failed: bool) -> None:
         if has_failed and self._failing == 1:
-            self._log("The store responds again")
+            self._log.info("The store responds again")
 
     def _log_failure(self, error: StoreUnavailable, now: float, deadline: float) -> None:
         if deadline == inf:
             if not self._failing:
-                self._log(f"Retrying: {error}")
+                self._log.warn(f"Retrying: {error}")
         elif not self._failing or now - self._logged_at >= PROGRESS_S:
             self._logged_at = now
-            self._log(f"Retrying for up to {deadline - now:.0f} s: {error}")
+            self._log.warn(f"Retrying for up to {deadline - now:.0f} s: {error}")
 
 
 class RetryingStore:
     """An `ObjectStore` that retries each call of another, for the commands that read a backup."""
 
-    def __init__(self, store: ObjectStore, log: Callable[[str], None]) -> None:
+    def __init__(self, store: ObjectStore, log: Log) -> None:
         self._store = store
         self._retry = Retries(log, COMMAND_TIMEOUT_S)
 

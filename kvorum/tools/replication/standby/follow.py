@@ -21,17 +21,18 @@ from typing import Final, NamedTuple, NoReturn
 
 from kvorum.base.protocol.shared_reports import current_progress, shared_reports
 from kvorum.client.copies import SERVING
+from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.pb.operator_pb2 import CatalogEntry, Description
 from kvorum.tools.replication.checks import require_source
 from kvorum.tools.replication.claim import FOLLOW_ALL, TAKEOVER_S, already_running, replicator_name
 from kvorum.tools.replication.follow import Follower
 from kvorum.tools.replication.importing import Importer
-from kvorum.tools.replication.standby.keyspace import BACKOFF_MAX_S, Activity, KeyspaceFollower, Standby, prefixed
+from kvorum.tools.replication.standby.keyspace import BACKOFF_MAX_S, Activity, KeyspaceFollower, Standby
 from kvorum.tools.replication.standby.reports import Reporter
 from kvorum.tools.replication.standby.results import DEFAULT
 from kvorum.tools.replication.tombstone import is_tombstone_for, leave_tombstone
 from kvorum.tools.source.catalog import CatalogClient
-from kvorum.tools.source.interfaces import Host, ReplicationError, WrongRole, with_retries
+from kvorum.tools.source.interfaces import Host, ReplicationError, WrongRole
 from kvorum.tools.source.operator_client import OperatorClient, state_name
 from kvorum.tools.source.view import CatalogView, require_two_clusters
 from kvorum.tools.tasks import cancel_and_wait, run_with_background
@@ -104,8 +105,8 @@ class ClusterFollower:
     async def run(self) -> None:
         """Follows the source until all replicas are promoted. An unreachable cluster is an error only at the start."""
         source, target = self._source, self._target
-        await with_retries(lambda: target.poll("target"))
-        await with_retries(lambda: source.poll("source"))
+        await with_retries(lambda: target.poll("target"), TOOL_STEP)
+        await with_retries(lambda: source.poll("source"), TOOL_STEP)
         self._check_roles()
         try:
             await run_with_background(
@@ -136,11 +137,11 @@ class ClusterFollower:
         if self._reseed:
             self._standby.reseed_ids = frozenset(target.by_id)
         self._started_ms = self._host.now_ms()
-        self._host.log(f"Following {len(self._served_at_source())} named keyspaces of cluster {source.cluster_id:x}")
+        self._host.info(f"Following {len(self._served_at_source())} named keyspaces of cluster {source.cluster_id:x}")
         if target.default.entry.state == CatalogEntry.REPLICA:
             self._track_task(asyncio.create_task(self._follow_default()))
         else:
-            self._host.log(
+            self._host.info(
                 f"The default keyspace is not replicated, because the target's is {state_name(target.default.entry)}. "
                 "To include it, seed the target with `kvorumctl cluster init --from=SNAPSHOT --replica`"
             )
@@ -163,7 +164,7 @@ class ClusterFollower:
                         await leave_tombstone(self._target.cluster, tombstone)
                         recorded.add(tombstone.name)
             except ReplicationError as error:
-                self._host.log(f"Warning: cannot record that a keyspace has moved away: {error}")
+                self._host.warn(f"Warning: cannot record that a keyspace has moved away: {error}")
                 await asyncio.sleep(TOMBSTONE_RETRY_S)
 
     def _has_only_moved(self, tombstone: CatalogEntry) -> bool:
@@ -200,7 +201,7 @@ class ClusterFollower:
             if not self._is_promoted():
                 unfinished_at = self._now()
             await asyncio.sleep(SUMMARY_S)
-        self._host.log("All replicas were promoted")
+        self._host.info("All replicas were promoted")
 
     def _is_promoted(self) -> bool:
         """Returns whether the target has taken over at least one keyspace, and all that the source still serves."""
@@ -243,7 +244,7 @@ class ClusterFollower:
         return Summary(activities, min(times), lag_revisions, retries)
 
     async def _follow_default(self) -> None:
-        host, logged = prefixed(self._host, DEFAULT), ""
+        host, logged = self._host.prefixed(DEFAULT), ""
         target = OperatorClient(self._target.cluster.connection)
         self._default = Follower(self._source.cluster.connection, target, host)
         while self._target.default.entry.state == CatalogEntry.REPLICA:
@@ -252,7 +253,7 @@ class ClusterFollower:
                 return
             except ReplicationError as error:
                 if str(error) != logged:
-                    host.log(f"Not followed: {error}")
+                    host.warn(f"Not followed: {error}")
                 logged, self._default_failed = str(error), True
                 await asyncio.sleep(BACKOFF_MAX_S)
                 self._default_failed = False

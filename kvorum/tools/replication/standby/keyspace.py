@@ -39,14 +39,7 @@ from kvorum.tools.replication.spool import WatchSpool
 from kvorum.tools.replication.standby.plan import Plan, SourceCluster, is_deletable, plan_keyspace
 from kvorum.tools.replication.standby.reports import Reporter
 from kvorum.tools.replication.tombstone import leave_tombstone
-from kvorum.tools.source.interfaces import (
-    RETRY_DELAY_S,
-    Diverged,
-    Fenced,
-    Host,
-    ReplicationError,
-    TransientError,
-)
+from kvorum.tools.source.interfaces import RETRY_DELAY_S, Diverged, Fenced, Host, ReplicationError, TransientError
 from kvorum.tools.source.operator_client import auth_version
 from kvorum.tools.source.view import CatalogView, describe_default, fingerprint
 
@@ -126,10 +119,6 @@ class _Rejection(NamedTuple):
     delay_s: float
 
 
-def prefixed(host: Host, name: str) -> Host:
-    return host._replace(log=lambda text: host.log(f"{name}: {text}"))
-
-
 def _position(copy: Description) -> tuple[object, ...]:
     """Returns the fields of a source's description whose change a replication session must learn of."""
     entry = copy.entry
@@ -155,7 +144,7 @@ class KeyspaceFollower:
         self._source, self._target = standby.source, standby.target
         self.backlog = standby.backlog
         self._name = name
-        self._host = prefixed(standby.host, name)
+        self._host = standby.host.prefixed(name)
         self._changed = asyncio.Event()
         self._changes = 0
         self._errors: dict[int, str] = {}
@@ -199,15 +188,15 @@ class KeyspaceFollower:
         # One failure is normal after a deletion, a cutover or a lost connection, which all keyspaces would report.
         self.activity = Activity.WAITING if self._failures == 1 else Activity.FAILED
         if self._failures > 1:
-            self._log_problem(f"Retrying: {error}")
+            self._log_problem(str(error), self._host.retrying)
         # The first retry is immediate, and the next ones follow after 0.4 s, 1.2 s, 2.8 s and so on.
         self._delay_s = _BACKOFF.after(self._delay_s if self._failures > 1 else 0.0)
         await asyncio.sleep(self._delay_s - _BACKOFF.first_s)
 
-    def _log_problem(self, problem: str) -> None:
-        """Logs a problem, unless it is the same as the last one. An empty text marks the last one as resolved."""
-        if problem and problem != self._problem:
-            self._host.log(problem)
+    def _log_problem(self, problem: str, log: Callable[[str], None]) -> None:
+        """Logs a problem, unless it is the same as the last one."""
+        if problem != self._problem:
+            log(problem)
         self._problem = problem
 
     def _plan(self) -> Plan:
@@ -220,7 +209,7 @@ class KeyspaceFollower:
         """Performs the first kind of action that the plan has: deletions, then notes, then following or seeding."""
         changes = self._changes
         if plan.problem:
-            self._log_problem(f"Not followed: {plan.problem}")
+            self._log_problem(f"Not followed: {plan.problem}", self._host.warn)
         replicas = [copy.entry for copy in self._target.copies(self._name) if copy.entry.state == CatalogEntry.REPLICA]
         if plan.origin is None and not plan.deleted and not plan.notes:
             self.activity, self._failures = Activity.FAILED if plan.problem else Activity.IDLE, 0
@@ -256,7 +245,7 @@ class KeyspaceFollower:
             await self._copy_tombstone(entry)
         await self._target.cluster.delete(entry)
         self._errors.pop(entry.id, None)
-        self._host.log(f"Deleted the replica {entry.id:x}, whose source was deleted, moved or replaced")
+        self._host.info(f"Deleted the replica {entry.id:x}, whose source was deleted, moved or replaced")
 
     async def _copy_tombstone(self, replica: CatalogEntry) -> None:
         """If the replica's keyspace has moved away, `cluster apply` must not create it here after a failover either."""
@@ -267,7 +256,7 @@ class KeyspaceFollower:
                 except TransientError:
                     raise
                 except ReplicationError as error:  # Under NOSPACE, the replica's deletion matters more.
-                    self._host.log(f"Warning: cannot record that the keyspace has moved away: {error}")
+                    self._host.warn(f"Warning: cannot record that the keyspace has moved away: {error}")
 
     async def _store_note(self, replica: Description, note: Progress) -> None:
         """Claims a replica that is not followed, and has the reporter add the note's fields to its stored progress."""
@@ -280,7 +269,7 @@ class KeyspaceFollower:
         progress.CopyFrom(entry.progress if tracked is None else tracked.progress)
         progress.MergeFrom(note)
         if note.source_moved and (tracked is None or not tracked.progress.source_moved):
-            self._host.log("The keyspace has moved to another cluster. Its replica stays as long as the retired copy")
+            self._host.info("The keyspace has moved to another cluster. Its replica stays as long as the retired copy")
         self._standby.reporter.track(entry.id, progress)
 
     async def _seed(self, origin: Description) -> None:
@@ -416,12 +405,12 @@ class KeyspaceFollower:
                 raise
             except ReplicationError as error:
                 if is_complete:
-                    self._log_problem(f"Cannot copy all settings yet: {error}")
+                    self._log_problem(f"Cannot copy all settings yet: {error}", self._host.warn)
                     delay_s = _SETTINGS_BACKOFF.after(rejected.delay_s if wanted == rejected.settings else 0.0)
                     self._rejected = _Rejection(wanted, now + delay_s, delay_s)
             else:
                 if is_complete and not self._failures:
-                    self._log_problem("")
+                    self._problem = ""
                 return is_complete
         return False
 

@@ -10,9 +10,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from typing import Final, NamedTuple
 
 from kvorum.pb.operator_pb2 import Description
+from kvorum.tools.log import Kind
 from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError
 from kvorum.tools.tasks import cancel_and_wait
 
@@ -82,9 +84,9 @@ class Results:
         """Runs one step and returns its result. The step's log lines are printed only if it does not succeed."""
         if self._unavailable >= MAX_UNAVAILABLE:
             return Result(name, SKIPPED, reason="a cluster is unavailable")
-        lines: list[str] = []
+        lines: list[tuple[Kind, str]] = []
         try:
-            result = await step(self.host._replace(log=lines.append))
+            result = await step(replace(self.host, write=lambda kind, text: lines.append((kind, text))))
         except (ReplicationError, OSError) as error:
             self._unavailable = self._unavailable + 1 if isinstance(error, TransientError) else 0
             return Result(name, FAILED, reason=" ".join(str(error).splitlines()))
@@ -93,5 +95,5 @@ class Results:
             lines.clear()
             return result
         finally:
-            for line in lines:
-                self.host.log(f"{name}: {line}")
+            for kind, text in lines:
+                self.host.prefixed(name).write(kind, text)

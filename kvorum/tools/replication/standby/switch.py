@@ -234,7 +234,7 @@ class ClusterCutover:
                 try:
                     await update_settings(target.open(entry), entry, settings)
                 except ReplicationError as error:
-                    self._results.host.log(f"{entry.name}: Cannot remove former identities: {error}")
+                    self._results.host.prefixed(entry.name).warn(f"Cannot remove former identities: {error}")
 
     async def _cut_over(
         self, source: Inventory, target: Inventory, origin: Description, replica: Description, dry_run: bool, host: Host

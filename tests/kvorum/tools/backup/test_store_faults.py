@@ -23,6 +23,7 @@ from tests.kvorum.tools.backup.world import (
     now_ms,
     write_values,
 )
+from tests.kvorum.tools.logs import log_into
 from tests.kvorum.tools.replication.harness import simulated
 
 
@@ -65,7 +66,8 @@ async def test_full_store_without_an_expired_base_is_reported_and_a_shorter_rete
     for _ in range(3):  # restarts do not use up the reserve
         follow = await following(world, 12)
         assert follow.follower.problem == "the store is full" and data <= world.bucket.objects.keys()
-        assert any("nothing can expire yet: add space, or restart with a --retention below" in x for x in follow.log)
+        remedy = "nothing can expire yet: add space, or restart with a --retention below"
+        assert any(remedy in line for line in follow.logged_errors)
         await follow.stop()
     follow = await following(world, 8, retention_ms=4000)
     await assert_is_current(world, tmp_path)
@@ -163,7 +165,7 @@ async def test_no_message_advises_deleting_the_backup(clusters):
 async def test_reader_retries_for_minutes_and_reports_its_progress(clusters):
     world, log = BackupWorld(clusters, "a"), []
     await (await following(world)).stop()
-    objects = Objects(RetryingStore(Access(world.bucket), log.append), None, offload=inline)
+    objects = Objects(RetryingStore(Access(world.bucket), log_into(log)), None, offload=inline)
     world.bucket.is_down = True
     opening = asyncio.create_task(Backup.open(objects))
     await asyncio.sleep(120)

@@ -5,6 +5,7 @@ import os
 import random
 from collections import defaultdict
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from math import inf
 from unittest.mock import patch
@@ -278,7 +279,7 @@ class Follow(Process):
 
     def __init__(self, world, endpoints="0", retention_ms=DAY_MS, faults=None, store_faults=None, keys=None, **options):
         super().__init__(world, faults, world.target)
-        self.host = self.host._replace(now_ms=lambda: now_ms() + world.clock_error_ms)
+        self.host = replace(self.host, now_ms=lambda: now_ms() + world.clock_error_ms)
         self.store = Access(world.bucket, store_faults, self.crash)
         objects = Objects(self.store, keys, offload=inline)
 

@@ -20,6 +20,7 @@ from kvorum.tools.replication.standby.follow import ClusterFollower
 from kvorum.tools.replication.standby.results import Results
 from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.interfaces import ReplicationError, TransientError
+from tests.kvorum.tools.logs import log_into
 from tests.kvorum.tools.replication.fleet import KeyspaceWire, Scope, now
 from tests.kvorum.tools.replication.world import Process
 from tests.node.apply.entries import FRONT, INCARNATION, MEMBER, normal_entry
@@ -185,7 +186,7 @@ class Operator(Process):
         await asyncio.wait([self.task])
 
     def cutover(self, consent=False, **options):
-        leftovers = LeftoverChecker(self.source, self.target, self.log.append, consent=consent)
+        leftovers = LeftoverChecker(self.source, self.target, log_into(self.log), consent=consent)
         cutover = switch.ClusterCutover(self.source, self.target, self.results, CutoverOptions(2.0, None), leftovers)
         return self._start(cutover.run(**options))
 

@@ -7,6 +7,7 @@ from kvorum.tools.replication.cutover import Cutover, CutoverOptions
 from kvorum.tools.replication.leftovers import LeftoverChecker, stranded_keyspaces
 from kvorum.tools.source.catalog import CatalogClient
 from kvorum.tools.source.interfaces import ReplicationError
+from tests.kvorum.tools.logs import log_into
 from tests.kvorum.tools.replication.harness import (
     before_freeze,
     quiet_world,
@@ -48,7 +49,7 @@ def test_keyspace_already_moved_to_target_is_not_reported_as_left_behind():
 async def test_cutover_of_one_keyspace_needs_leave_behind_flag_for_a_revocation_that_the_replica_lacks():
     revoked = Settings(revoked_certificates=[{"digest": b"d", "serial_number": "1f"}])
     source, log = Description(entry=entry(settings=revoked)), []
-    checker = LeftoverChecker(None, None, log.append, consent=False)
+    checker = LeftoverChecker(None, None, log_into(log), consent=False)
     await checker.check(None, source, source)
     with pytest.raises(ReplicationError, match="--leave-behind"):
         await checker.check(None, source, Description(entry=entry(state="REPLICA")))
@@ -76,7 +77,7 @@ def make_cutover(world, *, consent, summary=None, listing=None):
     )
     sides = (CatalogClient(wire, process.host) for wire in (process.source, process.connect(world.replica)))
     options = CutoverOptions(
-        2.0, process.stop_source, leftovers=LeftoverChecker(*sides, process.log.append, consent=consent)
+        2.0, process.stop_source, leftovers=LeftoverChecker(*sides, log_into(process.log), consent=consent)
     )
     return process, Cutover(process.source, process.target, process.host, options)
 
@@ -137,5 +138,5 @@ async def test_cutover_rerun_needs_leave_behind_flag_for_newly_written_v2_keys()
 @simulated
 async def test_cutover_reports_keyspace_settings_that_differ_at_the_replica():
     origin, replica = (Description(entry=entry(settings=Settings(quota_bytes=quota))) for quota in (1, 2))
-    (found,) = await LeftoverChecker(None, None, print, consent=False).find(None, origin, replica)
+    (found,) = await LeftoverChecker(None, None, log_into([]), consent=False).find(None, origin, replica)
     assert "quota" in found.text

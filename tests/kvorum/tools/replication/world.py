@@ -11,6 +11,7 @@ from kvorum.node.apply.machine import catalog
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.mvcc_pb2 import Event, KeyValue
 from kvorum.pb.operator_pb2 import CatalogEntry, ChangeRequest, Changes, Description, Users
+from kvorum.tools.log import Kind
 from kvorum.tools.replication import recovery
 from kvorum.tools.replication.cutover import Cutover, CutoverOptions
 from kvorum.tools.replication.follow import Follower
@@ -267,10 +268,21 @@ class Process:
         self.crashed = False
         self.task = None
         self.log = []
+        self.logged_errors = []
         self.source = self.connect(world.source)
         self.target = OperatorClient(self.connect(replica or world.replica))
         now = asyncio.get_running_loop().time
-        self.host = Host("host", lambda: int(now() * 1000) + 1, lambda: world.random.getrandbits(63), self.log.append)
+        self.host = Host(
+            name="host",
+            now_ms=lambda: int(now() * 1000) + 1,
+            new_id=lambda: world.random.getrandbits(63),
+            write=self._write,
+        )
+
+    def _write(self, kind, text):
+        self.log.append(text)
+        if kind is Kind.ERROR:
+            self.logged_errors.append(text)
 
     def connect(self, cluster):
         return SimulatedConnection(self, cluster)
