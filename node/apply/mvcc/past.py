@@ -1,7 +1,8 @@
 """MVCC reads at a past revision: finds the version of each key that was visible then.
 
 For a recent revision, the current table is read and the keys changed since (`deltas.py`) are looked up in history. If
-that delta would cost more than the range itself, all versions in the range are scanned instead.
+that delta would cost more than the range itself, all versions in the range are scanned instead. The cost of deleted
+rows shows only during that scan, so the delta gets another turn once the scan has spent as much on them.
 """
 
 from array import array
@@ -35,6 +36,9 @@ from kvorum.node.apply.mvcc.state import MvccState
 
 DELTA_BUDGET_ROWS: Final = 500
 """History rows that a delta may read, plus as many for every `_KEYS_PER_BUDGET` live keys in its range."""
+
+GAP_WORK_PER_BUDGET: Final = 500
+"""It may read as many again whenever the scan has spent this much work on deleted rows."""
 
 MAX_SKIPPED: Final = 2000
 """Keys that were created since are skipped outside of slices. More of them need the scan."""
@@ -263,16 +267,29 @@ class PastRange:
         first, last = mvcc.current.index_bounds(start, end)
         keys = last - first
         changes = 0 if pinned is None else pinned.changes  # a delta has only whole revisions
-        scan = PastScan(mvcc.database, start, end, revision, changes) if changes or keys <= SHORT_SCAN_KEYS else None
-        if scan is not None and (changes or scan.advance(_SCANNED_PER_KEY * keys + SHORT_SCAN_KEYS)):
-            self._source = scan
-            return
+        self._scan: PastScan | None = None
+        self._delta: Delta | None = None  # unless it is of no use
+        if changes or keys <= SHORT_SCAN_KEYS:
+            self._source = self._scan = PastScan(mvcc.database, start, end, revision, changes)
+            if changes or self._scan.advance(_SCANNED_PER_KEY * keys + SHORT_SCAN_KEYS):
+                return
         keys_per_budget = _PAGED_KEYS_PER_BUDGET if page < keys else _KEYS_PER_BUDGET
         budget = DELTA_BUDGET_ROWS + DELTA_BUDGET_ROWS * keys // keys_per_budget
-        self._source = delta = mvcc.deltas.get(start, end, revision)
-        self._max_delta_work = delta.work + budget
-        if mvcc.revision - main_revision_of(delta.position) >= budget:
-            self._source = scan or PastScan(mvcc.database, start, end, revision)
+        self._delta = mvcc.deltas.get(start, end, revision)
+        self._max_delta_work = self._delta.work + budget
+        self._choose_source()
+
+    def _choose_source(self) -> None:
+        """Selects the delta if its remaining budget has a row for each revision that it lacks."""
+        mvcc = self._mvcc
+        delta = self._delta
+        if delta is not None:
+            gap_work = 0 if self._scan is None else self._scan.versions.gap_work
+            max_work = self._max_delta_work + DELTA_BUDGET_ROWS * gap_work // GAP_WORK_PER_BUDGET
+            if mvcc.revision - main_revision_of(delta.position) < max_work - delta.work:
+                self._source = delta
+                return
+        self._source = self._scan = self._scan or PastScan(mvcc.database, self._start, self._end, self._revision)
 
     @property
     def uses_scan(self) -> bool:
@@ -291,15 +308,19 @@ class PastRange:
             is_done = source.advance(rows)
             if not source.versions.has_first_view and not mvcc.retains(self._revision):
                 raise ApiError(errors.COMPACTED)
+            if not is_done and self._revision >= mvcc.compacted_revision:
+                self._choose_source()
             return is_done
         if self._revision < mvcc.compacted_revision and not self._is_pinned:
             raise ApiError(errors.COMPACTED)
         is_current = source.advance(min(rows, DELTA_BUDGET_ROWS))
         mvcc.deltas.account(source)
         if is_current and not self._skips_many(source):
+            self._scan = None
             return True
-        if is_current or source.work >= self._max_delta_work or source.size_bytes > max_delta_bytes():
-            self._source = PastScan(mvcc.database, self._start, self._end, self._revision)
+        if is_current or source.size_bytes > max_delta_bytes():
+            self._delta = None
+        self._choose_source()
         return False
 
     def _skips_many(self, delta: Delta) -> bool:

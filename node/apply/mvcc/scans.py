@@ -52,11 +52,14 @@ def read_known_rows(
 def _read_committed(
     database: Database, seeker: Seeker, table: bytes, keys: Iterable[bytes], reverse: bool
 ) -> Iterator[bytes]:
-    """A valid iterator is at the next key's row, so no key needs to be compared."""
+    """A valid iterator is at the next key's row, so no key needs to be compared. It never moves beyond the last."""
     read, advance = seeker.value, seeker.prev if reverse else seeker.next
-    for key in keys:
-        yield read() or _seek_known_row(database, seeker, table + key)
+    remaining = iter(keys)
+    first = next(remaining)
+    yield read() or _seek_known_row(database, seeker, table + first)
+    for key in remaining:
         advance()
+        yield read() or _seek_known_row(database, seeker, table + key)
 
 
 def _read_with_changes(
@@ -102,6 +105,7 @@ class BoundedScan:
         "_rows",
         "_start",
         "_wide_rows",
+        "gap_work",
         "has_first_view",
         "work",
     )
@@ -121,6 +125,8 @@ class BoundedScan:
         self.has_first_view = True
         self.work = 0
         """The rows of work so far."""
+        self.gap_work = 0
+        """The part of that which has found no rows."""
 
     @property
     def is_done(self) -> bool:
@@ -156,7 +162,9 @@ class BoundedScan:
         except _Gap:
             is_in_gap = True
         taken = len(found) - first
-        self.work += row_work * min(count, taken + 1)
+        work = row_work * min(count, taken + 1)
+        self.work += work
+        self.gap_work += work - taken
         if taken and self._reverse:
             self._end = found[-1][0]
         elif taken:

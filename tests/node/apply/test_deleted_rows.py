@@ -7,6 +7,7 @@ from kvorum.node.apply.maintenance.scrubber import Scrubber
 from kvorum.node.apply.mvcc import past, scans
 from kvorum.node.links.requests import REVISION_EVENTS, Op
 from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.usage_pb2 import UsageRequest, UsageResponse
 from kvorum.server.watch.options import PREV
 from tests.node.apply.keyspace_member import Member
@@ -149,4 +150,22 @@ def test_past_scan_fails_if_it_is_compacted_after_a_gap(tmp_path, monkeypatch):
     drained.write(rpc.CompactionRequest(revision=drained.revision + 1, physical=True))
     assert outcome(finish, read, 100) == errors.COMPACTED
     del read
+    drained.member.shell.close()
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_old_revision_leaves_a_long_gap_for_the_changes_since(tmp_path, monkeypatch, is_named):
+    drained = Drained(tmp_path, monkeypatch, is_named, "compacted")
+    monkeypatch.setattr(past, "DELTA_BUDGET_ROWS", 10)
+    monkeypatch.setattr(past, "GAP_WORK_PER_BUDGET", 10)
+    drained.write(rpc.DeleteRangeRequest(key=LIVE[0]))
+    for _ in range(20):
+        drained.write(rpc.PutRequest(key=b"q/new"))
+    drained.member.advance(0.1)
+    drained.meter.reset()
+    read = past.PastRange(drained.store.mvcc, b"q/", b"q0", drained.revision, 10, 10)
+    drained.meter.run(lambda: read.advance(10))
+    assert not read.uses_scan and drained.meter.rows < len(KEYS)
+    kvs = list(map(KeyValue.FromString, read.stored_rows(10)))
+    assert [(kv.key, kv.value) for kv in kvs] == [(key, b"v") for key in LIVE] and read.count() == len(LIVE)
     drained.member.shell.close()
