@@ -21,7 +21,7 @@ from kvorum.base.runtime.memory import shares
 from kvorum.errors import COMPACTED, ApiError
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.errors import ReadFailed
-from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, load_previous, load_values, memory_of
+from kvorum.node.apply.mvcc.history import HistorySteps, KeyRanges, bounds_of, load_previous, load_values, memory_of
 from kvorum.node.apply.mvcc.pointers import POINTER, kv_size
 from kvorum.node.apply.mvcc.references import MIN_RESPONSE_BYTES, refer_to_events
 from kvorum.node.apply.mvcc.state import Event, key_interval
@@ -255,9 +255,7 @@ class EventFeed:
         memory_bytes = memory_of(changes, with_prev=self.wants_prev) if len(changes) > 1 else 0
         # The first revision is always queued, so it must fit a limit that a lack of credit has lowered.
         if memory_bytes > (shares.events if self._backlog else self.max_queued_bytes):
-            keys = Oversized()
-            keys.cover(changes)
-            changes = keys
+            changes = bounds_of(changes)
         elif memory_bytes > PINNED_BYTES:
             self._pin(revision, PIN_S)
         if type(changes) is Oversized:

@@ -53,7 +53,10 @@ class Oversized(list[Change]):
         """In the apply process, it keeps the revision's `DeletedRows` alive."""
 
     def cover(self, changes: list[Change]) -> None:
-        if keys := [change[1] for change in changes]:
+        self.cover_keys([change[1] for change in changes])
+
+    def cover_keys(self, keys: list[bytes]) -> None:
+        if keys:
             self.first_key, self.last_key = min(self.first_key or keys[0], *keys), max(self.last_key, *keys)
 
     def overlaps(self, key: bytes, range_end: bytes) -> bool:

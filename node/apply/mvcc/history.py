@@ -58,8 +58,40 @@ class KeyRanges:
         return end is None or key < end
 
 
+class MeasuredChanges(list[Change]):
+    """The changes of a write that takes several steps. Each step measures its own, so that none passes all of them."""
+
+    def __init__(self, changes: list[Change]) -> None:
+        super().__init__(changes)
+        self.bounds = Oversized()
+        self.held_bytes = 0
+        self.loaded_bytes = 0
+        """Once the previous values are loaded."""
+        self._measured = 0
+
+    def measure(self) -> None:
+        """Includes the changes that were appended since the last call."""
+        added = self[self._measured :]
+        self._measured = len(self)
+        self.bounds.cover(added)
+        self.held_bytes += memory_of(added, with_prev=False)
+        self.loaded_bytes += memory_of(added, with_prev=True)
+
+
+def bounds_of(changes: list[Change]) -> Oversized:
+    if type(changes) is MeasuredChanges:
+        changes.measure()
+        return changes.bounds
+    bounds = Oversized()
+    bounds.cover(changes)
+    return bounds
+
+
 def memory_of(changes: list[Change], *, with_prev: bool) -> int:
     """What the changes take in a process. `with_prev`: once their previous values are loaded."""
+    if type(changes) is MeasuredChanges:
+        changes.measure()
+        return changes.loaded_bytes if with_prev else changes.held_bytes
     size_of = kv_size if with_prev else len
     return sum([CHANGE_BYTES + len(kv) + (size_of(prev) if prev else 0) for _, _, kv, prev in changes])
 
@@ -153,7 +185,7 @@ def read_history(
         changes.append((is_delete, key, encode_deleted_key_value(key, main) if is_delete else kv, before))
         if len(changes) > 1 and size_bytes - revision_at_bytes + CHANGE_BYTES * len(changes) > shares.events:
             if revision == from_revision:
-                keys = yield from _bounds_of(changes, scan, revision)
+                keys = yield from _scan_bounds(changes, scan, revision)
                 return [(revision, keys)], revision
             changes = []
             to_revision = revision - 1
@@ -200,7 +232,7 @@ def _scan_around(
         yield from database.scan(history_lower_bound(first), history_lower_bound(last + 1))
 
 
-def _bounds_of(
+def _scan_bounds(
     changes: list[Change], scan: Iterator[tuple[bytes, bytes]], revision: int
 ) -> Generator[None, None, Oversized]:
     """Covers the changes, and those of the revision's remaining rows."""

@@ -244,7 +244,7 @@ class Store:
         return self._continue(txn, steps) if pieces is None else join(pieces)
 
     def _continue(self, txn: WriteTxn, steps: Steps[list[bytes]]) -> Steps[list[bytes]]:
-        while txn.cache_earlier_deletion() or (pieces := self._step(txn, steps)) is None:
+        while txn.release_earlier_changes() or (pieces := self._step(txn, steps)) is None:
             yield
         return pieces
 

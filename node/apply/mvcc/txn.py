@@ -22,7 +22,7 @@ from kvorum.node.apply.mvcc import steps
 from kvorum.node.apply.mvcc.compares import open_compares, scans_hold
 from kvorum.node.apply.mvcc.current import Entry
 from kvorum.node.apply.mvcc.deleted_rows import DeletedRows
-from kvorum.node.apply.mvcc.history import memory_of
+from kvorum.node.apply.mvcc.history import MeasuredChanges, memory_of
 from kvorum.node.apply.mvcc.message import INNER_TXN_HEADER, HeaderEncoder, encode_deleted_key_values, encode_repeated
 from kvorum.node.apply.mvcc.past import Pinned
 from kvorum.node.apply.mvcc.pointers import kv_size
@@ -43,6 +43,8 @@ _DELETE_ROWS: Final = 2
 REVOKE_ROWS: Final = 5
 _RANGE_ROWS: Final = 5
 """The work for each key that is put, deleted or deleted with its lease, and for opening a range."""
+
+_FREED_PER_ROW: Final = 16
 
 _PROGRESS: Final = Struct(">QI")
 """Stored: the changes made, and the operations completed. One byte for each branch taken follows."""
@@ -78,9 +80,8 @@ class WriteTxn(Work):
 
     __slots__ = (
         "_before",
-        "_counted",
         "_deletions",
-        "_event_bytes",
+        "_discarded",
         "branches",
         "changes",
         "done_ops",
@@ -116,7 +117,7 @@ class WriteTxn(Work):
         self.resumed = iter(self.branches) if progress else None
         """The branches that the earlier process took."""
         self.has_puts = False
-        self._counted = self._event_bytes = 0
+        self._discarded: list[Change] = []
         self.has_events = not progress
         """Whether `changes` is complete."""
         self.changes: list[Change] = []
@@ -131,27 +132,34 @@ class WriteTxn(Work):
 
     def limit_events(self, *, wants_prev: bool) -> None:
         """Replaces the changes so far with their bounds, if they exceed their share of memory. Call it after a step."""
-        self._event_bytes += memory_of(self.changes[self._counted :], with_prev=False)
-        self._counted = len(self.changes)
-        if self._event_bytes > shares.events:
-            if self.oversized is None:
-                self.oversized = Oversized()
-                if wants_prev and not self.has_puts:  # otherwise a deleted row may be from this revision (WE10)
-                    self.oversized.cache = self.mvcc.deleted_rows[self.main] = DeletedRows(self.main)
-                else:
-                    self._deletions.clear()
-            self.oversized.cover(self.changes)
-            self.changes, self._before, self._counted = [], {}, 0
+        if type(self.changes) is not MeasuredChanges:
+            self.changes = MeasuredChanges(self.changes)
+        if memory_of(self.changes, with_prev=False) <= shares.events:
+            return
+        if self.oversized is None:
+            self.oversized = Oversized()
+            if wants_prev and not self.has_puts:  # otherwise a deleted row may be from this revision (WE10)
+                self.oversized.cache = self.mvcc.deleted_rows[self.main] = DeletedRows(self.main)
+        bounds = self.changes.bounds
+        self.oversized.cover_keys([bounds.first_key, bounds.last_key])
+        self._discarded = self.changes
+        self.changes = []
+        self._before = {}
 
-    def cache_earlier_deletion(self) -> bool:
-        """Caches one batch from before the revision became oversized. Returns False once the write may continue.
+    def release_earlier_changes(self) -> bool:
+        """Frees some of the changes from before the revision became oversized, or caches one batch of their deleted
+        rows. Returns False once the write may continue.
 
-        All batches at once would block other keyspaces. They precede later ones, because the cache is ordered.
+        All at once would block other keyspaces. These batches precede later ones, because the cache is ordered.
         """
+        if self._discarded:
+            del self._discarded[-_FREED_PER_ROW * steps.STEP_ROWS :]
+            return True
         if not self._deletions or self.oversized is None:
             return False
-        assert isinstance(self.oversized.cache, DeletedRows)
-        self.oversized.cache.add(*self._deletions.pop(0))
+        deletion = self._deletions.pop(0)
+        if isinstance(self.oversized.cache, DeletedRows):
+            self.oversized.cache.add(*deletion)
         return True
 
     def drop_events(self) -> None:
@@ -181,7 +189,7 @@ class WriteTxn(Work):
         stored = self.mvcc.current.rows_of(keys)
         tombstones = self.mvcc.delete_sorted(keys, stored, self.main, self.sub)
         if self.oversized is not None:  # only the bounds of the keys are needed
-            self.oversized.cover([(True, key, b"", None) for key in (keys[0], keys[-1])])
+            self.oversized.cover_keys([keys[0], keys[-1]])
             if isinstance(cache := self.oversized.cache, DeletedRows):
                 cache.add(self.sub, keys, stored)
         elif self.has_events:

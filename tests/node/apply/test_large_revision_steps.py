@@ -1,0 +1,47 @@
+"""Invariant 9: no step measures, covers or frees all changes of a large watched revision."""
+
+from contextlib import closing
+
+import pytest
+
+from kvorum.base.runtime.memory import shares
+from kvorum.node.apply import event_feed
+from kvorum.node.apply.mvcc import history, steps, txn
+from kvorum.node.links.events import Oversized
+from tests.worst_step import actions
+from tests.worst_step.member import MeasuredMember
+
+KEYS = 640
+STEP_ROWS = 20
+SHARES = {"fits": 1 << 30, "fits until its values are loaded": 500 << 10, "is oversized": 200 << 10}
+
+
+def record_sizes(monkeypatch, owner, name, sizes, size_of):
+    original = getattr(owner, name)
+
+    def recording(*arguments, **options):
+        sizes.append(size_of(*arguments))
+        return original(*arguments, **options)
+
+    monkeypatch.setattr(owner, name, recording)
+
+
+@pytest.mark.parametrize("case", SHARES)
+def test_each_call_passes_the_changes_of_one_step(tmp_path, monkeypatch, case):
+    with closing(MeasuredMember(tmp_path)) as member:
+        actions.keys(member, count=KEYS, value_bytes=1100, leased=False, shape=(128,))
+        actions.watches(member, count=1, ranges="same", prev_kv=True)
+        monkeypatch.setattr(steps, "STEP_ROWS", STEP_ROWS)
+        monkeypatch.setattr(txn, "_FREED_PER_ROW", 1)
+        monkeypatch.setattr(shares, "events", SHARES[case])
+        passed, discarded, announced = [], [0], []
+        for module in (history, event_feed, txn):
+            record_sizes(monkeypatch, module, "memory_of", passed, lambda items: len(items) * (type(items) is list))
+        record_sizes(monkeypatch, Oversized, "cover_keys", passed, lambda _bounds, keys: len(keys))
+        record_sizes(monkeypatch, txn.WriteTxn, "release_earlier_changes", discarded, lambda it: len(it._discarded))
+        record_sizes(monkeypatch, event_feed, "encode_oversized", announced, lambda _revision, keys: vars(keys).copy())
+        actions.delete(member, span="all", prev_kv=False, caller="root")
+    assert 0 < max(passed) <= STEP_ROWS
+    assert (len(set(discarded)) > 10) == (case == "is oversized")
+    bounds = [(keys["first_key"], keys["last_key"]) for keys in announced]
+    assert bounds == ([] if case == "fits" else [(actions.key(0), actions.key(KEYS - 1))])
