@@ -210,7 +210,8 @@ def assert_no_cycles(server, run_round, address, path="/metrics"):
     for _ in range(MAX_ROUNDS):
         earlier_reports = len(server.log_records(cycles.FOUND))
         run_round()
-        before, collected = collected, count_collected(address, path)
+        before = collected
+        collected = count_collected(address, path)
         if collected == before:
             assert server.ready_count() == starts, "the server has restarted"
             return

@@ -77,7 +77,8 @@ class OperatorContext:
 
     def other_cluster(self, flag: str, role: str) -> ClusterConnection:
         """The second cluster, from --source or --to and its TLS and login flags."""
-        flags, session = self.flags, self.session
+        flags = self.flags
+        session = self.session
         endpoints = tuple(endpoint.strip() for endpoint in flags[flag] if endpoint.strip())
         if not endpoints:
             raise CommandFailed(f"--{flag} is required", EXIT_BAD_ARGUMENTS)
@@ -88,12 +89,14 @@ class OperatorContext:
 
     def settings(self, base: Settings | None = None) -> Settings:
         """A keyspace's settings: `base` or the defaults, overridden by the flags."""
-        settings, flags = Settings(quota_bytes=DEFAULT_QUOTA_BYTES), self.flags
+        settings = Settings(quota_bytes=DEFAULT_QUOTA_BYTES)
+        flags = self.flags
         if base is not None:
             settings.CopyFrom(base)
         if "quota" in flags.changed:
             settings.quota_bytes = self.size_flag("quota")
-        mode, retention = flags["auto-compaction-mode"], flags["auto-compaction-retention"]
+        mode = flags["auto-compaction-mode"]
+        retention = flags["auto-compaction-retention"]
         if {"auto-compaction-mode", "auto-compaction-retention"} & set(flags.changed):
             if "auto-compaction-mode" not in flags.changed and is_bare_retention(retention):
                 self._check_bare_retention(retention, settings)
@@ -169,7 +172,8 @@ def operator_command(body: Callable[[OperatorContext], Coroutine[Any, Any, None]
             task.result()
 
     def command(invocation: Invocation) -> None:
-        group, expected_arguments = invocation.path[1].name, invocation.command.arguments
+        group = invocation.path[1].name
+        expected_arguments = invocation.command.arguments
         max_count = len(expected_arguments.split())
         if not max_count - expected_arguments.count("[") <= len(invocation.flags.arguments) <= max_count:
             name = " ".join(part.name for part in invocation.path[1:])

@@ -107,7 +107,8 @@ async def _pages(client: AsyncClient, request: RangeRequest) -> AsyncGenerator[S
 
 async def delete_in_batches(client: AsyncClient, prefix: str, value_bytes: int) -> int:
     """Deletes a prefix and returns the last revision. One large delete would stall the cluster's other clients."""
-    start, end = argument_bytes(prefix), end_of_prefix(argument_bytes(prefix))
+    start = argument_bytes(prefix)
+    end = end_of_prefix(argument_bytes(prefix))
     limit = max(1, min(BATCH_KEYS, BATCH_BYTES // max(1, value_bytes)))
 
     async def when_admitted[T](request: Callable[[], Awaitable[T]]) -> T:

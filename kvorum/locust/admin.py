@@ -51,5 +51,6 @@ class _RetryingCore(CoreLayer):
 def admin_client(target: Target, authority: str) -> AsyncClient:
     """Returns a client of the target. `authority` is the HTTP/2 `:authority` that selects a tenant, or empty."""
     settings = target.settings.for_new_client()
-    settings.authority, settings.timeout_s = authority, _TIMEOUT_S
+    settings.authority = authority
+    settings.timeout_s = _TIMEOUT_S
     return client_from_core(_RetryingCore(create_core(settings)))

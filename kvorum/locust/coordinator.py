@@ -116,7 +116,9 @@ class Coordinator:
         if self.run is not None or self.is_interrupted:
             return
         options = self._options
-        options.run_id, self.has_started, self._has_access = "", False, False
+        options.run_id = ""
+        self.has_started = False
+        self._has_access = False
         try:
             if not options.prefix:
                 raise ValueError(EMPTY_PREFIX)
@@ -133,7 +135,10 @@ class Coordinator:
             self.run = run = self._scenario(self._environment, target, self._clock)
         except ValueError as error:
             raise CommandFailed(str(error), EXIT_BAD_ARGUMENTS) from None
-        self._workers, self._phase, self._ending, self.step = {}, Phase.LOAD, None, None
+        self._workers = {}
+        self._phase = Phase.LOAD
+        self._ending = None
+        self.step = None
         self.measuring = Event()
         self._preparing = gevent.spawn(self._prepare_cluster, run)
         failure = self._preparing.get()
@@ -254,10 +259,12 @@ class Coordinator:
     def _judge(self, run: Run) -> None:
         """Reports the failures that only the whole run shows."""
         workers = self._workers.values()
-        usage, users = self._usage(run), self.expected_users
+        usage = self._usage(run)
+        users = self.expected_users
         if any(worker.takes_part and worker.completed < Phase.CLOSE for worker in workers):
             run.reporter.fail("workers", "a worker was lost before it had completed its checks and its cleanup")
-        options, stats = self._options, self._environment.stats
+        options = self._options
+        stats = self._environment.stats
         rows = run.reporter.succeeded_rows.union(*(worker.succeeded_rows for worker in workers))
         unmet = list(unmet_requirements(stats, run.required, rows, options.max_p99, is_search=options.find_max))
         for name, text in unmet:
@@ -287,7 +294,9 @@ class Coordinator:
 
     def _on_sync(self, msg: Message, **_: Any) -> None:
         assert self._master is not None
-        data, run, now = msg.data, self.run, time.monotonic()
+        data = msg.data
+        run = self.run
+        now = time.monotonic()
         reply = {"sent_at": data["sent_at"], "master_time": self._clock.now(), "run_id": None}
         reply["is_leaving"] = data["is_interrupted"]
         if data["is_interrupted"]:  # the worker may not know of the run yet, or the run may start before it has left
@@ -299,8 +308,10 @@ class Coordinator:
             worker.seen_at = now
             if data["run_id"] == run.id:
                 worker.takes_part |= data["has_users"]
-                worker.completed, worker.ready_at = data["completed"], data["ready_at"]
-                worker.usage, worker.succeeded_rows = Usage(*data["usage"]), data["succeeded_rows"]
+                worker.completed = data["completed"]
+                worker.ready_at = data["ready_at"]
+                worker.usage = Usage(*data["usage"])
+                worker.succeeded_rows = data["succeeded_rows"]
                 for other in self._workers.values():
                     if other is not worker and now < other.seen_at + PEER_TIMEOUT_S:
                         other.undelivered += data["writes"]

@@ -115,7 +115,8 @@ class Run:
         """The time on the shared clock at which the latest warm-up ends, once that is known."""
         if self.options.run_warms_up:
             self.reporter.measure_from = math.inf
-        self._saturation, self._stalls = Saturation(), Stalls()
+        self._saturation = Saturation()
+        self._stalls = Stalls()
         self._final_usage: Usage | None = None
         self.connection_numbers = itertools.count(getattr(environment.runner, "worker_index", 0))
         """A counter that spreads the connections evenly over the endpoints."""
@@ -227,10 +228,13 @@ class Run:
 
     def _samples(self, interval_s: float) -> Iterator[tuple[float, float]]:
         """Yields the elapsed time and the demand for CPU after each interval, until the load stops."""
-        wall, cpu = time.perf_counter(), _cpu_demand_s()
+        wall = time.perf_counter()
+        cpu = _cpu_demand_s()
         while not self.stopped.wait(interval_s):
-            previous_wall, previous_cpu = wall, cpu
-            wall, cpu = time.perf_counter(), _cpu_demand_s()
+            previous_wall = wall
+            previous_cpu = cpu
+            wall = time.perf_counter()
+            cpu = _cpu_demand_s()
             yield wall - previous_wall, cpu - previous_cpu
 
     def end_warm_up(self, ends_at: float) -> None:
@@ -244,7 +248,8 @@ class Run:
         if not self.stopped.is_set():
             self.environment.stats.reset_all()
             self.tasks.reset(time.perf_counter())
-            self._saturation, self._stalls = Saturation(), Stalls()
+            self._saturation = Saturation()
+            self._stalls = Stalls()
 
     def usage(self) -> Usage:
         """Returns this process's load since the warm-up, until now or until the load stopped."""
@@ -270,11 +275,13 @@ class Run:
 
     def wait(self, condition: Callable[[], bool]) -> None:
         """Waits for the condition, or until nothing has arrived for `SETTLE_S`."""
-        progress, progress_at = self._progress, time.monotonic()
+        progress = self._progress
+        progress_at = time.monotonic()
         while not condition():
             now = time.monotonic()
             if self._progress != progress:
-                progress, progress_at = self._progress, now
+                progress = self._progress
+                progress_at = now
             if now > progress_at + (_INTERRUPTED_SETTLE_S if self.is_interrupted else SETTLE_S):
                 return
             gevent.sleep(POLL_S)

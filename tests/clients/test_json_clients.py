@@ -62,7 +62,9 @@ print(*second._client.machines_cache)
 
 @pytest.fixture(scope="module", params=["authority", *(pytest.param(name, marks=pytest.mark.full) for name in COSTLY)])
 def site(request, tmp_path_factory):
-    kind, flags, tls = request.param, FLAGS.get(request.param), None
+    kind = request.param
+    flags = FLAGS.get(request.param)
+    tls = None
     if flags is None:
         path = tmp_path_factory.mktemp("proxy") / "tenants.yaml"
         path.write_text(json.dumps({"tenants": TENANTS[kind], "operator": {"user": "root", "password": PASSWORD}}))
@@ -73,16 +75,15 @@ def site(request, tmp_path_factory):
             cluster = enter(disposable_cluster(SUBJECT, COMMON_FLAGS, size=1))
             if kind != "tls-prefix":
                 cluster.enable_auth({})
-            root, tls = enter(cluster.client(cluster.addresses)), Deployment([cluster]).tls("a")
+            root = enter(cluster.client(cluster.addresses))
+            tls = Deployment([cluster]).tls("a")
             if "keyspace" in kind:
                 root.call(PROVISION, CreateRequest(name="a", nonce=1, lineage=1))
             proxy = enter(cluster.proxy(flags))
         else:
             member = enter(start_kvorum())
-            root, proxy = (
-                enter(Client([member.address], timeout=DEADLINE_S)),
-                enter(start_proxy([member.address], flags)),
-            )
+            root = enter(Client([member.address], timeout=DEADLINE_S))
+            proxy = enter(start_proxy([member.address], flags))
         if kind == "tls-keyspace-user":
             with Client([proxy.address], tls=tls, timeout=DEADLINE_S) as owner:
                 owner.add_role("root")
@@ -150,7 +151,8 @@ def test_lock_service_responds_as_at_a_member(client):
 
 
 def test_tooz_locks_and_groups(site):
-    url, options = f"etcd3+{site.scheme}://{site.address}?timeout=600", tls_options(site)
+    url = f"etcd3+{site.scheme}://{site.address}?timeout=600"
+    options = tls_options(site)
     first, second = members = [coordination.get_coordinator(url, name, **options) for name in (b"first", b"second")]
     with contextlib.ExitStack() as stack:
         for member in members:

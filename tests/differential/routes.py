@@ -22,7 +22,9 @@ from loadtest.harness.launcher import Server
 from tests.servers import start_in_process_proxy
 from tests.waiting import DEADLINE_S
 
-PROXIED, KEYSPACE, TENANT = "proxied_server", "keyspace_server", "tenant_server"
+PROXIED = "proxied_server"
+KEYSPACE = "keyspace_server"
+TENANT = "tenant_server"
 
 MODULES: Final = frozenset(
     f"tests.differential.test_{name}"
@@ -100,7 +102,8 @@ _NOT_FOR_TENANTS: Final = ("_auth", "_grpc", "_maintenance", "_members", "_revis
 
 def indirect_routes(metafunc: pytest.Metafunc) -> list[str]:
     """The routes that apply to a test, as names of fixtures. A run at an external proxy has only that proxy's."""
-    module, fixtures = metafunc.module.__name__, set(metafunc.fixturenames)
+    module = metafunc.module.__name__
+    fixtures = set(metafunc.fixturenames)
     source = inspect.getsource(metafunc.function) if module in MODULES else ""
     if not source or _SERVED_BY_PROXY.search(source):
         return []

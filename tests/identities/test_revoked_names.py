@@ -48,7 +48,8 @@ def test_name_is_blocked_exactly_and_in_one_keyspace_until_it_is_lifted(site):
     agent_ca = Path(foreign.ca).rename(site.directory / "agent-ca.pem")
     Path(foreign.ca).write_text(Path(agent.ca).read_text())
     proxy = site.start_proxy(flags={"agent-ca-file": str(agent_ca), "agent-name-prefix": "agent-"})
-    in_default, in_shop = [(member, agent), (proxy, agent), (proxy, foreign)], [(proxy, tenant)]
+    in_default = [(member, agent), (proxy, agent), (proxy, foreign)]
+    in_shop = [(proxy, tenant)]
     for flag, blocked, spared in (("", in_default, in_shop), ("--keyspace=shop", in_shop, in_default)):
         with contextlib.ExitStack() as stack:
             cut = [stack.enter_context(open_streams(*client)) for client in blocked]
@@ -87,7 +88,8 @@ def test_member_rejects_a_forwarded_name_also_after_a_restart(site):
     prefixes = "", keyspaces.path_prefix(int(site.json("keyspace status shop")["id"], 16), 1)
 
     def forward(channel):
-        request, metadata = PutRequest(key=KEY.encode()), [(FORWARDED_USER, b"agent-1")]
+        request = PutRequest(key=KEY.encode())
+        metadata = [(FORWARDED_USER, b"agent-1")]
         return [grpc_call(channel, prefix + methods.PUT, request, metadata)[0] for prefix in prefixes]
 
     denied = errors.PERMISSION_DENIED
@@ -109,7 +111,8 @@ def test_only_root_revokes_names_and_never_its_own(site):
     site.start_cluster()
     for line in ("user add admin:secret", "user grant-role admin root", "user add alice --no-password"):
         site.ctl(line)
-    admin, alice = site.issue("admin"), site.issue("alice")
+    admin = site.issue("admin")
+    alice = site.issue("alice")
     for flags, tls, text in (
         ("--name=admin", admin, "own name"),
         ("--name=admin --user=admin:secret", alice, "own name"),
@@ -125,7 +128,8 @@ def test_check_of_the_proxies_waits_for_a_slow_member_within_the_command_timeout
     (member,) = site.start_cluster().members
     for line in ("user add agent-1 --no-password", "certificate revoke --name=earlier"):
         site.ctl(line)
-    call, resuming = ClusterConnection.call, threading.Timer(3, member.resume)
+    call = ClusterConnection.call
+    resuming = threading.Timer(3, member.resume)
 
     def call_paused_member(client, method, *arguments, **options):
         if method is LIST_CLIENTS:
@@ -148,7 +152,8 @@ def test_names_follow_a_restore_a_move_and_a_cutover(site):
     for flag in ("", "--keyspace=shop"):
         site.ctl(f"certificate revoke --name=agent-1 {flag}")
     site.ctl(f"snapshot save {site.directory}/all.db")
-    restored, west = restore(site, f"{site.directory}/all.db", "restored")[0], site.start_cluster("west")
+    restored = restore(site, f"{site.directory}/all.db", "restored")[0]
+    west = site.start_cluster("west")
     site.ctl(f"keyspace move shop {other_cluster_flags(site, 'to', west)}")
     assert put(site.start_proxy(members=west.members), tenant) == REVOKED
     cutover = f"replica cutover {other_cluster_flags(site, 'source', east)}"
@@ -165,7 +170,8 @@ def test_names_follow_a_restore_a_move_and_a_cutover(site):
 def test_revoking_the_copy_of_an_expired_certificate_closes_its_connections(site):
     site.start_cluster()
     site.add_agents()
-    proxy, agent = site.start_proxy(), site.issue("agent-1", "--validity=15s")
+    proxy = site.start_proxy()
+    agent = site.issue("agent-1", "--validity=15s")
     with open_streams(proxy, agent) as wait_for_errors:
         time.sleep(15)
         site.issue("agent-1")

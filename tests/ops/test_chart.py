@@ -222,7 +222,8 @@ def test_only_the_default_retention_yields_to_the_clusters(values, without_store
 
 def test_certificate_hosts_add_to_the_names_of_the_service_and_the_pods():
     values = "args={--certificate-hosts=db.example.com,--certificate-hosts=10.0.0.9},bootstrap.from=none"
-    names, domain = {"db", "db.shop.svc", "db.example.com"}, "db-peers.shop.svc.cluster.local"
+    names = {"db", "db.shop.svc", "db.example.com"}
+    domain = "db-peers.shop.svc.cluster.local"
     assert set(member_config(values).join.certificate_hosts) > {*names, f"db-0.{domain}", "10.0.0.9"}
     assert "db.example.com" in str(render(values)["Job/db-secrets"])
     spec = render(f"{values},tls.source=certManager")["Certificate/db-member"]["spec"]

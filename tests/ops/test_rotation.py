@@ -29,7 +29,8 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 PAGE = Path(__file__).parents[2] / "docs" / "operations" / "security.md"
 SECTION = PAGE.read_text().partition("## Rotate root's password")[2].partition("\n## ")[0]
 ADD_USER, GRANT_ROLE, CHANGE_PASSWORD = re.findall(r"^ +kvorumctl --user root (.*)$", SECTION, re.MULTILINE)
-NEW_USER, NEW_PASSWORD = ADD_USER.split()[-1], "rotated"
+NEW_USER = ADD_USER.split()[-1]
+NEW_PASSWORD = "rotated"
 
 
 def as_root(cluster, line):
@@ -40,7 +41,9 @@ def as_root(cluster, line):
 
 class Site:
     def __init__(self, deployment, proxy, metrics_port):
-        self.deployment, self.cluster, self.proxy = deployment, deployment.clusters[0], proxy
+        self.deployment = deployment
+        self.cluster = deployment.clusters[0]
+        self.proxy = proxy
         self._metrics_url = f"http://127.0.0.1:{metrics_port}/proxy/metrics"
 
     def reload(self, user):
@@ -70,7 +73,9 @@ def busy_site(flags):
             deployment.proxy({"serve-keyspaces": "true", "metrics-addr": f"http://127.0.0.1:{port}"})
         )
         shop = stack.enter_context(deployment.client(proxy, "shop"))
-        watch, stopped, written = stack.enter_context(shop.watch("k")), threading.Event(), []
+        watch = stack.enter_context(shop.watch("k"))
+        stopped = threading.Event()
+        written = []
 
         def write():
             while not stopped.wait(0.05):

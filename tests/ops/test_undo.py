@@ -65,7 +65,9 @@ def audited_site(directory, backup):
 @contextmanager
 def busy_neighbour(blog):
     """It writes throughout. Its revisions, events, history and lease must show nothing else."""
-    lease, stopped, written = blog.grant_lease(600), threading.Event(), []
+    lease = blog.grant_lease(600)
+    stopped = threading.Event()
+    written = []
     first = blog.put("cart/17", "the neighbour's", lease=lease).revision
 
     def write():
@@ -115,7 +117,8 @@ def test_tenants_deletion_is_traced_and_reverted_from_the_backup_while_its_neigh
             setup.add_user(user, PASSWORD)
             setup.grant_role(user, "root")
         setup.enable_auth()
-        web, alice = connect("shop", "web"), connect("shop", "alice")
+        web = connect("shop", "web")
+        alice = connect("shop", "alice")
         stack.enter_context(busy_neighbour(connect("blog")))
         wait_for_backup(backup, "shop", has_revision(1))
         watchers = [(stack.enter_context(db.watch(prefix="", after=1)), {}) for db in (web, alice)]

@@ -45,7 +45,9 @@ def test_joint_restart_keeps_keyspaces_and_v2_data(cluster, tls, tmp_path):
         enable_auth(db, "secret")
     connect = partial(Client, tls=tls, user="root", password="secret", timeout=DEADLINE_S)
     first, _, last = cluster.members
-    acknowledged, v2_keys, numbers = {}, {}, count()
+    acknowledged = {}
+    v2_keys = {}
+    numbers = count()
 
     def ctl(member, line):
         flags = f"--endpoints={member.address} --cacert={tls.ca} --cert={tls.certificate} --key={tls.key}"

@@ -40,7 +40,8 @@ def rewrite_all(number):
 @contextmanager
 def large_writes(connect, acknowledged):
     """Yields a function that waits for some more. Two writers keep the keyspace's queue from emptying."""
-    stop, numbers = threading.Event(), count()
+    stop = threading.Event()
+    numbers = count()
 
     def write():
         with connect() as db:
@@ -155,7 +156,8 @@ def test_upgrade_from_a_release_that_parks_loses_no_write_or_lease(tmp_path, tls
             db.grant_role("root", "root")
             db.enable_auth()
         connect = partial(Client, tls=tls, user="root", password="secret", timeout=TIMEOUT_S)
-        large, small = {}, {}
+        large = {}
+        small = {}
         with connect(cluster.addresses) as db, db.lease(ttl=60) as lease:
             db.put("leased", "alive", lease=lease)
             with (

@@ -28,7 +28,8 @@ class Catalog:
 
     async def create(self, name: str, requested: KeyspaceSettings) -> None:
         settings = with_changes(Settings(quota_bytes=keyspaces.DEFAULT_QUOTA_BYTES), requested)
-        nonce, lineage = secrets.randbits(31), secrets.randbits(63) or 1
+        nonce = secrets.randbits(31)
+        lineage = secrets.randbits(63) or 1
         request = CreateRequest(name=name, nonce=nonce, lineage=lineage, settings=settings)
         try:
             await self._core.call(create_method(settings), request, timeout=self._timeout)

@@ -126,7 +126,8 @@ class AsyncDoubleBarrier(forks.Checked):
 
     async def leave(self) -> None:
         """Wait until all processes have left. If the wait is interrupted, the caller has left, and may wait again."""
-        lease, key = None, b""
+        lease = None
+        key = b""
         if self._entered:
             lease, key = self._entered.popitem()
             self._unfinished_leaves += 1
@@ -141,7 +142,8 @@ class AsyncDoubleBarrier(forks.Checked):
         self._unfinished_leaves = max(0, self._unfinished_leaves - 1)
 
     def _after_fork(self) -> None:
-        self._entered, self._unfinished_leaves = {}, 0
+        self._entered = {}
+        self._unfinished_leaves = 0
 
     async def _wait_for_others(self, key: bytes) -> None:
         waiters = self.name + b"/waiters"
@@ -151,7 +153,8 @@ class AsyncDoubleBarrier(forks.Checked):
             remaining: list[KeyValue] = [values.key_value_from_proto(kv) for kv in reply.kvs]
             if not remaining:
                 break
-            first, last = remaining[0], remaining[-1]
+            first = remaining[0]
+            last = remaining[-1]
             if len(remaining) == 1 and first.key == key:
                 await self._core.call(api.DELETE_RANGE, rpc.DeleteRangeRequest(key=self.name + b"/ready"))
                 break

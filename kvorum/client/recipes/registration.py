@@ -88,13 +88,18 @@ class AsyncRegistration(forks.Checked):
 
     def _stop(self) -> asyncio.Task[None] | None:
         self._core.cleanup.on_close.discard(self._stop)
-        lease, task, self._lease, self._task = self._lease, self._task, None, None
+        lease = self._lease
+        task = self._task
+        self._lease = None
+        self._task = None
         if task is not None:
             task.cancel()
         return None if lease is None else lease._discard()
 
     def _after_fork(self) -> object:
-        task, self._lease, self._task = self._task, None, None
+        task = self._task
+        self._lease = None
+        self._task = None
         return task
 
     async def _maintain(self, lease: AsyncLease) -> None:

@@ -43,7 +43,8 @@ async def _find_holder(client: AsyncClient, keyspace: str | None, lock: str, que
     """Restricts the query to the lease of the lock's oldest key."""
     prefix = argument_bytes(lock) + b"/"
     request = RangeRequest(key=prefix, range_end=end_of_prefix(prefix), limit=1)
-    request.sort_target, request.sort_order = RangeRequest.CREATE, RangeRequest.ASCEND
+    request.sort_target = RangeRequest.CREATE
+    request.sort_order = RangeRequest.ASCEND
     method = await operator_method(client, keyspace, api.RANGE) if keyspace else api.RANGE
     keys = (await client.call(method, request)).kvs
     if not keys or not keys[0].lease:

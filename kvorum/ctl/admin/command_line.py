@@ -17,7 +17,8 @@ _CONNECTION_FLAG: Final = re.compile(
 
 def command_line(context: OperatorContext, *words: str) -> str:
     """A kvorumctl command with this run's connection flags. It prompts for the passwords, which are left out."""
-    flags, options = context.flags, []
+    flags = context.flags
+    options = []
     for name, flag in flags.definitions.items():
         conflicts = os.environ.get(env_variable(flag, "ETCDCTL_"))  # a flag cannot override this variable
         if name in flags.changed and _CONNECTION_FLAG.fullmatch(name) and not conflicts:

@@ -62,7 +62,8 @@ def find_gain(name: str, before: Accounts, after: Accounts) -> Gain | None:
 
     A role that it has already does not count, because it would get that role's new permissions anyway.
     """
-    user, pattern = before.users[name], after.pattern_for(name)
+    user = before.users[name]
+    pattern = after.pattern_for(name)
     if pattern is None or ROOT in user.roles:
         return None
     gained = set()

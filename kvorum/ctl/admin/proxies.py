@@ -27,7 +27,8 @@ from kvorum.tools.source.network import ClusterConnection
 
 def find_tenant(invocation: Invocation) -> tuple[TenantMark, list[str]]:
     """The mark of the keyspace in --tenant, and the URLs of the running proxies. Raises CommandFailed."""
-    session, name = Session(invocation), invocation.flags["tenant"]
+    session = Session(invocation)
+    name = invocation.flags["tenant"]
     catalog: Catalog = session.call(ListRequest(names=[name]), method=LIST)
     try:
         entry = require_serving(catalog, name)

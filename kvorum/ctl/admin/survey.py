@@ -56,7 +56,8 @@ class Responses:
         return not isinstance(self.members, str) and not all(member.ID for member in self.members)
 
     def facts(self) -> Facts:
-        facts, status = Facts(endpoint=self.url), self.status
+        facts = Facts(endpoint=self.url)
+        status = self.status
         if not isinstance(self.samples, str):
             facts.add_metrics(self.samples)
         facts.read_error = "" if facts.is_learner or _is_denial(self.read_error) else self.read_error
@@ -71,14 +72,19 @@ class Responses:
                 facts.state = (self.report.get("keyspace") or {}).get("state", facts.state)
                 facts.caught_up_at = (self.report.get("keyspace") or {}).get("caught_up_at", 0)
         facts.api_version = status.version
-        facts.has_leader, facts.is_leader = bool(status.leader), status.leader == status.header.member_id
-        facts.term, facts.committed, facts.applied = status.raftTerm, status.raftIndex, status.raftAppliedIndex
-        facts.used_bytes, facts.file_bytes = status.dbSizeInUse, status.dbSize
+        facts.has_leader = bool(status.leader)
+        facts.is_leader = status.leader == status.header.member_id
+        facts.term = status.raftTerm
+        facts.committed = status.raftIndex
+        facts.applied = status.raftAppliedIndex
+        facts.used_bytes = status.dbSizeInUse
+        facts.file_bytes = status.dbSize
         facts.quota_bytes = status.dbSizeQuota or facts.quota_bytes  # etcd 3.5 has it only as a metric
         facts.is_learner = status.isLearner
         facts.read_error = "" if status.isLearner else self.read_error  # a learner rejects such reads
         facts.release = facts.release or self.report.get("release", "")
-        facts.backup, facts.processes = self.report.get("backup"), self.processes
+        facts.backup = self.report.get("backup")
+        facts.processes = self.processes
         facts.add_errors(status.errors)
         return facts
 
@@ -129,7 +135,8 @@ def _missing_information(found: Sequence[tuple[Responses, Facts]]) -> list[str]:
 
 
 def _member_facts(member: Member, found: Sequence[Facts]) -> Facts:
-    member_id, addresses = f"{member.ID:x}", {_address(url) for url in member.clientURLs}
+    member_id = f"{member.ID:x}"
+    addresses = {_address(url) for url in member.clientURLs}
     at_its_urls = [facts for facts in found if _address(facts.endpoint) in addresses]
     # An endpoint such as a forwarded port can reach a member whose own URLs are unreachable from here.
     facts = next((facts for facts in (*at_its_urls, *found) if facts.id == member_id), None)
@@ -155,7 +162,8 @@ async def survey(session: Session) -> Survey:
     """Each request has --command-timeout, and all members are queried as soon as one endpoint has listed them."""
     timeout_s = session.timeout_s or DEFAULT_TIMEOUT_S
     kwargs = {**session.cluster_client_kwargs, "timeout": timeout_s}
-    client, login_error = create_client(AsyncClient, kwargs), ""
+    client = create_client(AsyncClient, kwargs)
+    login_error = ""
     try:
         try:
             await client.log_in()

@@ -56,8 +56,11 @@ def _usage_error(error: OSError | ValueError) -> EtcdError:
 
 class Pages:
     def __init__(self, session: Session, calls: Calls) -> None:
-        loop, kwargs = asyncio.get_running_loop(), session.client_kwargs
-        self._calls, self._core, self._keyspace = calls, calls.core, session.keyspace
+        loop = asyncio.get_running_loop()
+        kwargs = session.client_kwargs
+        self._calls = calls
+        self._core = calls.core
+        self._keyspace = session.keyspace
         self._timeout_s = session.timeout_s or DEFAULT_TIMEOUT_S
         self._context = http_context(kwargs["tls"])
         self._user = kwargs["keyspace_user" if self._keyspace else "user"]
@@ -102,7 +105,8 @@ class Pages:
             respond_with_error(request, Code.INVALID_ARGUMENT, str(error))
 
     async def _session(self, request: Request) -> dict[str, Any]:
-        served, notice = "keyspace" if self._keyspace else "member", None
+        served = "keyspace" if self._keyspace else "member"
+        notice = None
         tenant = None
         if self._is_proxy and not self._keyspace:
             try:
@@ -112,7 +116,8 @@ class Pages:
             except EtcdError as error:
                 if error.code != Code.FAILED_PRECONDITION:  # An outage passes, so it must not decide the tab's pages.
                     raise
-                served, notice = "tenants", error.message
+                served = "tenants"
+                notice = error.message
         # The pages keep drafts and URLs apart by this. At a proxy, the credentials select the keys.
         scope = sha256(compact_json.dumps([self._cluster_id, self._selection, tenant])).hexdigest()
         return {"scope": scope, "served": served, "user": self._user, "keyspace": self._keyspace, "notice": notice}
@@ -156,7 +161,8 @@ class Pages:
         listed = await self._members()
 
         async def query_member(member: rpc.Member) -> tuple[str, Any]:
-            name, is_current = f"{member.name} ({member.ID:x})", listed.header.member_id == member.ID
+            name = f"{member.name} ({member.ID:x})"
+            is_current = listed.header.member_id == member.ID
             urls = [self._core.current_endpoint] if is_current else member.clientURLs
             try:
                 return name, await self._call_member(urls, method, request)

@@ -16,7 +16,8 @@ from kvorum.tools.source.operator_client import state_name
 
 def status_of(description: Description, now_ms: int) -> dict[str, Any]:
     """The fields of `replica status`. None is unknown or not applicable. The lag grows while no replicator reports."""
-    entry, revision = description.entry, description.header.revision
+    entry = description.entry
+    revision = description.header.revision
     progress = entry.progress
     following = entry.state == CatalogEntry.REPLICA and progress.reported_ms
     verified = progress.verified_ms
@@ -105,7 +106,8 @@ def forced_promotion_warning(
     description: Description, bump_revision: int | None, keep_leases: bool, named: Sequence[CatalogEntry] = ()
 ) -> str:
     """The consequences of a forced promotion. `named` has the cluster's keyspaces, if the default one is promoted."""
-    entry, revision = description.entry, description.header.revision
+    entry = description.entry
+    revision = description.header.revision
     progress = entry.progress
     points = [f"Writes that another copy accepted after revision {revision} are lost."]
     if entry.state == CatalogEntry.REPLICA:

@@ -104,12 +104,14 @@ def _read_state(file: Buckets, described: Description, ms: int) -> Observation:
 
 
 def _chunks(rows: Iterable[tuple[bytes, bytes]]) -> Iterator[Changes]:
-    chunk, size = Changes(), 0
+    chunk = Changes()
+    size = 0
     for key, value in rows:
         chunk.rows.add(key=key, value=value)
         if (size := size + len(key) + len(value)) >= SEGMENT_BYTES:
             yield chunk
-            chunk, size = Changes(), 0
+            chunk = Changes()
+            size = 0
     if size:
         yield chunk
 
@@ -166,7 +168,8 @@ class BaseTaker:
         self._offload = offload
         self._host = host
         self._now = asyncio.get_running_loop().time
-        self._finished_at, self._duration_s = self._now(), 0.0
+        self._finished_at = self._now()
+        self._duration_s = 0.0
         """When the last base of the whole cluster was finished, and how long it took."""
 
     async def _checked_recorders(self) -> dict[int, Recorder]:
@@ -184,7 +187,8 @@ class BaseTaker:
             await asyncio.sleep(CHECK_S)
             if self._writer.space.is_full:
                 continue
-            recorders, started_at = list((await self._checked_recorders()).values()), self._now()
+            recorders = list((await self._checked_recorders()).values())
+            started_at = self._now()
             try:
                 await self._take_due(recorders)
             except StoreFull:  # the pruner deletes the unfinished base, which leaves that space to the changes
@@ -201,7 +205,8 @@ class BaseTaker:
         own_bytes = sum(recorder.copy.description.used_bytes + SNAPSHOT_COST_BYTES for recorder in lacking)
         is_urgent = last is None or self._numbers.is_base_needed or any(not recorder.copy.id for recorder in lacking)
         if is_urgent or (last is not None and own_bytes > last.size_bytes + 2 * SNAPSHOT_COST_BYTES):
-            pause_s, lacking = min(MAX_URGENT_PAUSE_S, self._duration_s), []
+            pause_s = min(MAX_URGENT_PAUSE_S, self._duration_s)
+            lacking = []
         elif last is not None and self._is_due(last):
             pause_s = min(MAX_URGENT_PAUSE_S, self._duration_s)
         elif any(recorder.observer.needs_base for recorder in recorders):
@@ -211,7 +216,8 @@ class BaseTaker:
         if recorders and (started_at := self._now()) >= self._finished_at + pause_s:
             await self._take(recorders, 0)
             self._numbers.is_base_needed = False
-            self._finished_at, self._duration_s = self._now(), self._now() - started_at
+            self._finished_at = self._now()
+            self._duration_s = self._now() - started_at
         else:
             for recorder in lacking:
                 await self._take([recorder], recorder.copy.id)
@@ -224,10 +230,12 @@ class BaseTaker:
 
     async def _take(self, recorders: list[Recorder], copy_id: int) -> None:
         """Takes and uploads a base of the keyspace copy with this ID, or of the whole cluster if the ID is 0."""
-        writer, cluster = self._writer, self._cluster
+        writer = self._writer
+        cluster = self._cluster
         writer.index.last_base += 1
         base = Base(number=writer.index.last_base, writer=writer.id, cluster_id=cluster.id)
-        base.position, base.changes_bytes = writer.next_position, writer.changes_bytes
+        base.position = writer.next_position
+        base.changes_bytes = writer.changes_bytes
         base.started_ms = self._host.now_ms()
         base.is_from_etcd = not cluster.default_source.has_catalog
         base.timeline = recorders[0].timeline.id if copy_id else 0
@@ -259,9 +267,11 @@ class BaseTaker:
         self, base: Base, file: BackupDatabase, described: dict[int, Description]
     ) -> tuple[BaseContents, dict[int, Observation]]:
         """Uploads a snapshot's sections. Returns their table of contents, and each timeline's state."""
-        backup_id, states = self._writer.index.backup_id, dict[int, Observation]()
+        backup_id = self._writer.index.backup_id
+        states: dict[int, Observation] = {}
         segments = pack(_sections(file, base, described, states), backup_id)
-        contents, number = BaseContents(backup_id=backup_id), 0
+        contents = BaseContents(backup_id=backup_id)
+        number = 0
         while (segment := await self._offload(lambda: next(segments, None))) is not None:
             data, timelines = segment
             await self._writer.upload(layout.base_name(base, number), data)
@@ -283,8 +293,10 @@ class BaseTaker:
         for recorder, state in parts:
             timeline = recorder.timeline
             if not timeline.first_base:
-                timeline.first_base, timeline.first_ms = base.number, base.ms
-                timeline.first_revision, timeline.first_position = state.revision, base.position
+                timeline.first_base = base.number
+                timeline.first_ms = base.ms
+                timeline.first_revision = state.revision
+                timeline.first_position = base.position
             recorder.observer.on_base(state)
         self._writer.on_index_changed()
         subject = f"{len(parts)} keyspaces"

@@ -182,7 +182,8 @@ class ContinuousBackup:
         defect = await self.store_retries(partial(salvage.find_defect, self._objects, start.contents))
         await self.space.fill_reserve(start.contents)
         writer = Writer(self._objects, start, self.store_retries, self.space, self._unix_host, self._commit_s)
-        self.writer, self._base_numbers = writer, BaseNumbers(writer)
+        self.writer = writer
+        self._base_numbers = BaseNumbers(writer)
         if defect is not None:
             self._base_numbers.is_base_needed = True
             self.host.warn(f"Warning: {defect}, as in an incomplete copy. Taking a new base")
@@ -254,7 +255,8 @@ class ContinuousBackup:
                 poll = await self._open(cluster)
                 await self._started.wait()
                 assert self.writer is not None
-                writer, recorders = self.writer, partial(self._recorders, cluster)
+                writer = self.writer
+                recorders = partial(self._recorders, cluster)
                 if cluster_id not in writer.index.cluster_ids:
                     writer.index.cluster_ids.append(cluster_id)
                     writer.on_index_changed()
@@ -285,7 +287,8 @@ class ContinuousBackup:
                     raise  # such as a user without the root role
                 self.on_source_error(error)
             await asyncio.sleep(RETRY_S)
-        self._clusters[cluster.id], cluster.is_responding = cluster, True
+        self._clusters[cluster.id] = cluster
+        cluster.is_responding = True
         self._admitted.set()
         return poll
 
@@ -391,7 +394,8 @@ class ContinuousBackup:
             # One loss can end many timelines. They share the first token, so that every message has a valid one.
             is_new = token != index.doubt.token and not 0 < timeline.current_ms <= self._doubted_ms
             if is_new:
-                index.doubt.token, self._doubted_ms = token, self.host.now_ms()
+                index.doubt.token = token
+                self._doubted_ms = self.host.now_ms()
             index.doubt.ms = min(index.doubt.ms or timeline.current_ms, timeline.current_ms)
             self.writer.on_index_changed()
             if is_new:

@@ -102,12 +102,15 @@ class Instance:
         """Returns the sequence of the manifest after which the writer has committed nothing for too long."""
         now = asyncio.get_running_loop().time
         host = self.backup.host
-        known_sequence, known_since, logged = 0, now(), ""
+        known_sequence = 0
+        known_since = now()
+        logged = ""
         while True:
             polled_at = now()
             sequence, active = await self.backup.store_retries(self._read_newest)
             if sequence != known_sequence:
-                known_sequence, known_since = sequence, now()
+                known_sequence = sequence
+                known_since = now()
             writer = f"the instance {quoted(active.name)}" if active.name else "a `backup follow` without --instance"
             reason = obstacle(self.backup.settings, active)
             self._obstacle = reason and f"this instance cannot take over from {writer}: {reason}"

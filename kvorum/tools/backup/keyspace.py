@@ -88,7 +88,8 @@ class KeyspaceTracker:
             self._observer = Observer(timeline, self._writer, self._context.host)
 
     def _choose(self) -> Copy | None:
-        timeline, context = self.timeline, self._context
+        timeline = self.timeline
+        context = self._context
         return choose(
             context.copies(self.name),
             timeline,
@@ -113,16 +114,19 @@ class KeyspaceTracker:
     async def run(self) -> None:
         """Records the keyspace. It returns only when a named keyspace has left the source."""
         now = asyncio.get_running_loop().time
-        present_at, delay_s = now(), RETRY_S
+        present_at = now()
+        delay_s = RETRY_S
         while True:
-            self.copy, self.recorder = self._choose(), None
+            self.copy = self._choose()
+            self.recorder = None
             if self.copy is not None:
                 started_at = now()
                 await self._run_watch(self.copy)
                 present_at = now()
                 delay_s = RETRY_S if present_at - started_at > MAX_RETRY_S else min(MAX_RETRY_S, 1.5 * delay_s)
             elif not self._is_absence_certain():
-                present_at, delay_s = now(), RETRY_S
+                present_at = now()
+                delay_s = RETRY_S
             elif now() - present_at >= REMOVED_S:
                 if self.name and await self._end_as_removed():
                     return
@@ -154,7 +158,8 @@ class KeyspaceTracker:
                 self._context.on_source_error(error)
 
     async def _record(self, copy: Copy) -> None:
-        timeline, context = self.timeline, self._context
+        timeline = self.timeline
+        context = self._context
         if timeline is not None and not copy.continues(timeline):
             await self._check_end(copy)
             self._end("another keyspace has taken its name" if self.name else RESTORED)
@@ -169,8 +174,10 @@ class KeyspaceTracker:
 
     async def _start(self, copy: Copy) -> Timeline:
         """Adds a timeline that begins at the copy's current revision. It is restorable once it has a base."""
-        started_ms, described = self._context.host.now_ms(), await copy.source.describe_with_keys()
-        index, entry = self._writer.index, copy.description.entry
+        started_ms = self._context.host.now_ms()
+        described = await copy.source.describe_with_keys()
+        index = self._writer.index
+        entry = copy.description.entry
         index.last_timeline += 1
         timeline = index.timelines.add(
             id=index.last_timeline,
@@ -194,7 +201,8 @@ class KeyspaceTracker:
 
     def _end(self, reason: str, *, is_removed: bool = False) -> None:
         """Marks the timeline as ended. It stays in `self.timeline`, since its lineage identifies the keyspace."""
-        timeline, host = self.timeline, self._context.host
+        timeline = self.timeline
+        host = self._context.host
         if timeline is None or (timeline.ended_ms and not (is_removed or timeline.is_removed)):
             return
         if is_restorable(timeline) and not timeline.ended_ms:
@@ -203,7 +211,8 @@ class KeyspaceTracker:
             kind = "Stopped following" if is_removed else "Gap in"
             host.info(f"{kind} {keyspace_label(self.name)} after revision {timeline.head.revision}: {reason}")
         if not timeline.ended_ms:
-            timeline.ended_ms, timeline.end_reason = host.now_ms(), reason
+            timeline.ended_ms = host.now_ms()
+            timeline.end_reason = reason
         if timeline.is_removed:  # the name is back, with other data: the time in between stays a removal
             self._set_timeline(None)
         timeline.is_removed |= is_removed

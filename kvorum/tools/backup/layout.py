@@ -119,7 +119,8 @@ async def load_newest(objects: Objects) -> Committed | None:
     """Returns the backup's current state, or None if there is no manifest. Raises MissingObject if it is lost."""
     from kvorum.tools.backup.manifests import load_last, newest_sequence  # that module builds on this one
 
-    attempts_left, failed = _LOAD_ATTEMPTS, 0
+    attempts_left = _LOAD_ATTEMPTS
+    failed = 0
     while sequence := await newest_sequence(objects):
         try:
             return await load_last(objects, sequence)

@@ -63,7 +63,8 @@ async def end_of_run(objects: Objects, sequence: int, direction: int) -> int:
     """Returns the last (direction 1) or first (-1) sequence of the consecutive manifests around an existing one."""
     step = 1
     while await exists(objects, sequence + direction * step):
-        sequence, step = sequence + direction * step, 2 * step
+        sequence = sequence + direction * step
+        step = 2 * step
     while step := step // 2:
         if await exists(objects, sequence + direction * step):
             sequence += direction * step
@@ -88,7 +89,8 @@ async def _last_from(objects: Objects, sequence: int) -> int:
 
     step = _FAN_OUT
     while (found := await advance(step, _FAN_OUT)) == sequence + step * _FAN_OUT:
-        sequence, step = found, step * _FAN_OUT
+        sequence = found
+        step = step * _FAN_OUT
     sequence = found
     while step := step // _FAN_OUT:
         sequence = await advance(step, 2 * _FAN_OUT - 1)
@@ -131,7 +133,8 @@ async def newest_sequence(objects: Objects) -> int:
             found = await _last_if_followed(objects, 1) if await exists(objects, 1) else 0
         with suppress(MissingObject):
             if found:
-                manifest, last = await layout.read_manifest(objects, found), found
+                manifest = await layout.read_manifest(objects, found)
+                last = found
                 # A writer's first manifest outlives its neighbours, and format 1 deletes manifests without signposts.
                 if manifest.format > 1 and await exists(objects, last - 1):
                     return last

@@ -73,10 +73,14 @@ class Observer:
         """Records a new compact revision, term, catalog entry or settings, and notes a change of users."""
         if description is self._latest:
             return
-        self._latest, entry, header = description, description.entry, description.header
+        self._latest = description
+        entry = description.entry
+        header = description.header
         if (state := (description.compact_revision, header.raft_term, entry.id)) != self._recorded:
-            self._recorded, observation = state, self._add(header.revision, ms)
-            observation.compact_revision, observation.raft_term = description.compact_revision, header.raft_term
+            self._recorded = state
+            observation = self._add(header.revision, ms)
+            observation.compact_revision = description.compact_revision
+            observation.raft_term = header.raft_term
         if (version := (entry.id, entry.version)) != self._entry_version:
             self._entry_version = version
             self._add(header.revision, ms).entry.CopyFrom(entry)
@@ -148,7 +152,8 @@ class Observer:
         self._unlisted -= earlier
         self._forget(revoked)
         if not self._has_listed:  # an earlier process may have recorded any lease
-            self._has_listed, observation = True, self._add(revision)
+            self._has_listed = True
+            observation = self._add(revision)
             observation.all_leases = True
             self._record_granted(observation, self._ttls | ttls)
         elif (granted := dict(ttls.items() - self._ttls.items())) or revoked:

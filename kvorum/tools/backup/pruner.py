@@ -133,7 +133,8 @@ class Pruner:
 
         Backup time stops between writers, so a restart with the same retention finds nothing overdue.
         """
-        writer, now_ms = self._writer, self._writer.clock.now_ms()
+        writer = self._writer
+        now_ms = self._writer.clock.now_ms()
         if self._retention_ms >= grace_ms:
             overdue_ms = retention.cutoff_ms(writer.index, self._retention_ms + grace_ms, now_ms, self._host.now_ms())
             await self._read_old_bases(overdue_ms)
@@ -192,7 +193,9 @@ class Pruner:
 
     async def _read_old_bases(self, cutoff_ms: int) -> None:
         """Updates `_old_bases`. A base whose table of contents cannot be read is logged once, and left out."""
-        writer, known, self._old_bases = self._writer, self._old_bases, {}
+        writer = self._writer
+        known = self._old_bases
+        self._old_bases = {}
         for number, name in [(one.number, layout.base_name(one)) for one in writer.index.bases if one.ms <= cutoff_ms]:
             read = partial(layout.read_message, self._objects, name, BaseContents, writer.index.backup_id)
             try:
@@ -209,7 +212,8 @@ class Pruner:
                 self._logged_full_at = -inf
                 self._host.info("The store has space again")
         elif was_full and self._now() - self._logged_full_at >= LOG_FULL_S:
-            self._logged_full_at, index = self._now(), writer.index
+            self._logged_full_at = self._now()
+            index = writer.index
             if index.HasField("doubt"):
                 remedy = f"add space, or restart with --confirm-source={index.doubt.token}"
             elif len(bases := [base for base in index.bases if not base.timeline]) > 1:
@@ -274,13 +278,15 @@ class Pruner:
     async def _sweep_directory(self, directory: str, garbage: Garbage) -> bool:
         """Lists a directory and deletes its unneeded objects. Returns whether the directory is finished."""
         names: list[str] = []
-        is_listed, has_more = True, False
+        is_listed = True
+        has_more = False
         try:
             async for name in self._objects.store.names(directory):
                 if name in garbage:
                     names.append(name)
                     if len(names) == 2 * MAX_SWEPT:
-                        names, has_more = sorted(names)[:MAX_SWEPT], True
+                        names = sorted(names)[:MAX_SWEPT]
+                        has_more = True
         except StoreUnavailable as error:
             is_listed = False
             self._writer.retry.errors += 1
@@ -311,7 +317,8 @@ class Pruner:
             self._floor = await writer.retry(partial(manifests.find_floor, self._objects))
             first = await writer.retry(partial(manifests.end_of_run, self._objects, writer.id, -1))
             self._oldest_manifest = max(1, first - DELETES)  # a crash may have interrupted a group of deletes
-        old, new = manifests.signposts(self._floor), manifests.signposts(floor)
+        old = manifests.signposts(self._floor)
+        new = manifests.signposts(floor)
         if floor > self._floor:
             for number in sorted(new - old, reverse=True):  # a reader reaches the others only through the lowest
                 await writer.upload(layout.signpost_name(number), b"")

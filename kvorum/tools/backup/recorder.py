@@ -132,7 +132,8 @@ class Recorder:
         """The copy's description from the last poll."""
         self._polled_at = self._advanced_at = self._now()
         self._failure: Exception | None = None
-        self._wake, self._drained = asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._drained = asyncio.Event()
 
     def on_poll(self, description: Description, poll: Poll) -> None:
         """Handles a poll of the copy: records its time and state, and fails the watch if it is stalled or invalid."""
@@ -141,7 +142,9 @@ class Recorder:
         if self.is_checked and is_exact and revision < self._received_before_poll:
             self._fail(TransientError(f"the source's revision has fallen to {revision}"))
             return
-        self.latest, self._polled_at, self._received_before_poll = description, poll.started_at, self._received
+        self.latest = description
+        self._polled_at = poll.started_at
+        self._received_before_poll = self._received
         if self.is_checked:
             if is_exact and description.entry.state == CatalogEntry.ACTIVE:
                 self._marks.add(revision, poll)
@@ -166,7 +169,8 @@ class Recorder:
         return is_next and self._source.may_omit_deletions and not self._queue
 
     def _fail(self, error: Exception) -> None:
-        self._failure, self.is_checked = error, False
+        self._failure = error
+        self.is_checked = False
         self._wake.set()
 
     async def run(self, starting: asyncio.Semaphore) -> NoReturn:
@@ -205,7 +209,8 @@ class Recorder:
     def _enqueue(self, events: RawWatchResponse) -> None:
         if events.first > self._received + 1:
             raise Gap(f"the source's history skips from revision {self._received} to {events.first}")
-        ms, at = self._host.now_ms() + 1, self._now()
+        ms = self._host.now_ms() + 1
+        at = self._now()
         for batch in events.batches(self._received, SEGMENT_BYTES, events.count):
             self._queue.append(_Received(batch, ms, at))
             self._queue_bytes += len(batch.data)
@@ -223,14 +228,20 @@ class Recorder:
 
     def _adopt(self, position: Description) -> None:
         """Makes the verified copy the timeline's source, and reopens the timeline if it had ended as removed."""
-        timeline, entry, cluster_id = self.timeline, position.entry, self.copy.cluster.id
+        timeline = self.timeline
+        entry = position.entry
+        cluster_id = self.copy.cluster.id
         before = timeline.lineage, timeline.epoch, timeline.cluster_ids[-1], timeline.ended_ms
         if before != (entry.lineage, entry.epoch, cluster_id, 0):
-            timeline.lineage, timeline.epoch = entry.lineage, entry.epoch
+            timeline.lineage = entry.lineage
+            timeline.epoch = entry.epoch
             timeline.cluster_ids[:] = [*(one for one in timeline.cluster_ids if one != cluster_id), cluster_id]
-            timeline.ended_ms, timeline.end_reason, timeline.is_removed = 0, "", False
+            timeline.ended_ms = 0
+            timeline.end_reason = ""
+            timeline.is_removed = False
             self._writer.on_index_changed()
-        self.is_checked, self._advanced_at = True, self._now()
+        self.is_checked = True
+        self._advanced_at = self._now()
         self._received_before_poll = 0  # a poll in flight may have started before the last events
 
     async def _store_queue(self, slot: AsyncExitStack, first_revision: int) -> NoReturn:
@@ -247,7 +258,8 @@ class Recorder:
 
     async def _store(self) -> bool:
         """Appends the queued events that are safe to append. Returns False if it has to wait for events or a poll."""
-        source, head = self._source, self.timeline.head
+        source = self._source
+        head = self.timeline.head
         ready = list(self._queue)
         # etcd before 3.4.34 and 3.5.16 omits the deletions of the compact revision from a watch that is behind. Its
         # events therefore wait for a poll, and for a count of the keys if that shows a compaction among them.
@@ -262,7 +274,8 @@ class Recorder:
 
     async def _poll_now(self) -> bool:
         """Polls etcd for a compaction at once, so that a full queue does not wait for the next regular poll."""
-        ready, position = list(self._queue), await self._source.position()
+        ready = list(self._queue)
+        position = await self._source.position()
         if position.compact_revision > self.timeline.head.revision:
             self.latest = position
             self._drained.set()
@@ -274,7 +287,8 @@ class Recorder:
 
         With `needs_key_count`, it raises Gap unless the source has as many keys as the events add up to.
         """
-        timeline, last = self.timeline, ready[-1].batch.last
+        timeline = self.timeline
+        last = ready[-1].batch.last
         keys, leases, checksums = _summarize(ready)
         keys += timeline.head.keys
         if needs_key_count and self._source.may_omit_deletions:
@@ -306,7 +320,9 @@ class Recorder:
 
 def _summarize(ready: Sequence[_Received]) -> tuple[int, set[int], list[int]]:
     """Returns the change in the number of keys, the leases of the written keys, and the last revisions' checksums."""
-    keys, leases, first_compared = 0, set(), ready[-1].batch.last - COMPARED_REVISIONS + 1
+    keys = 0
+    leases = set()
+    first_compared = ready[-1].batch.last - COMPARED_REVISIONS + 1
     checksums: dict[int, int] = {}
     for received in ready:
         events = Changes.FromString(received.batch.data).events

@@ -82,7 +82,8 @@ class Cluster:
             self.changed_names.update(copy.entry.name for copy in (old, new) if copy is not None)
 
     async def poll(self) -> Poll:
-        started_ms, started_at = self._host.now_ms(), asyncio.get_running_loop().time()
+        started_ms = self._host.now_ms()
+        started_at = asyncio.get_running_loop().time()
         self.changed_names = {""}
         if self._view is not None:
             await self._view.poll("source")
@@ -136,7 +137,8 @@ class Copy(NamedTuple):
 
     def continues(self, timeline: Timeline) -> bool:
         """Returns whether this is a copy of the timeline's keyspace, at any epoch. It does not compare revisions."""
-        entry, cluster_id = self.description.entry, timeline.cluster_ids[-1]
+        entry = self.description.entry
+        cluster_id = timeline.cluster_ids[-1]
         if entry.lineage and entry.lineage == timeline.lineage:
             return True
         if timeline.name:
@@ -169,7 +171,8 @@ def choose(copies: Sequence[Copy], timeline: Timeline | None, is_outside_endpoin
     if related:
         return max(related, key=lambda copy: (copy.description.entry.epoch, is_home(copy)))
     for copy in filter(is_home, copies):
-        entry, revision = copy.description.entry, copy.description.header.revision
+        entry = copy.description.entry
+        revision = copy.description.header.revision
         if entry.state == CatalogEntry.RETIRED and copy.continues(timeline) and not timeline.ended_ms:
             return copy if revision > timeline.head.revision else None  # its last revisions remain to be read
     for copy in serving:
@@ -243,7 +246,8 @@ class Survey:
                 await asyncio.sleep(SURVEY_S)
 
     def _on_error(self, endpoint: str, error: ReplicationError) -> None:
-        is_new, self._errors[endpoint] = endpoint not in self._errors, error
+        is_new = endpoint not in self._errors
+        self._errors[endpoint] = error
         rejections = [one for one in self._errors.values() if not isinstance(one, TransientError)]
         if not self._ids and len(rejections) == len(self._endpoints):
             raise error

@@ -106,7 +106,8 @@ class Space:
         """Deletes the reserve, once no upload is in flight."""
         assert self.is_full, "uploads would take the space"
         await self._is_idle.wait()
-        count, self._pieces = max(self._pieces, _piece_count(index)), 0
+        count = max(self._pieces, _piece_count(index))
+        self._pieces = 0
         for number in range(count):
             await self._retry(partial(self._objects.store.delete, layout.reserve_name(number)))
 

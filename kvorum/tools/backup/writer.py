@@ -76,13 +76,15 @@ class _Pending:
 
 def pack(sections: Iterable[Section], backup_id: int, sequence: int = 0) -> Iterator[tuple[bytes, list[int]]]:
     """Packs sections into objects of about SEGMENT_BYTES. Yields each one's bytes, and its sections' timeline IDs."""
-    segment, size = Segment(backup_id=backup_id, sequence=sequence), 0
+    segment = Segment(backup_id=backup_id, sequence=sequence)
+    size = 0
     for section in sections:
         segment.sections.append(section)
         size += section.ByteSize()
         if size >= SEGMENT_BYTES:
             yield segment.SerializeToString(), [section.timeline for section in segment.sections]
-            segment, size = Segment(backup_id=backup_id, sequence=sequence), 0
+            segment = Segment(backup_id=backup_id, sequence=sequence)
+            size = 0
     if segment.sections:
         yield segment.SerializeToString(), [section.timeline for section in segment.sections]
 
@@ -104,10 +106,13 @@ async def take_over(
             newest = Committed(0, Manifest(format=layout.FORMAT, backup_id=backup_id), Index(backup_id=backup_id))
         elif not may_take_over(newest):
             raise Fenced
-        sequence, manifest = newest.sequence + 1, Manifest()
+        sequence = newest.sequence + 1
+        manifest = Manifest()
         manifest.CopyFrom(newest.manifest)
         manifest.settings.CopyFrom(settings)
-        manifest.format, manifest.writer, manifest.nonce = layout.FORMAT, sequence, host.new_id()
+        manifest.format = layout.FORMAT
+        manifest.writer = sequence
+        manifest.nonce = host.new_id()
         try:
             await objects.write(layout.manifest_name(sequence), manifest.SerializeToString())
         except ObjectExists:
@@ -217,7 +222,8 @@ class Writer:
         self.on_index_changed()
         if step_ms:
             self.clock_steps += 1
-            size, direction = format_duration(round(abs(step_ms) / 1000) * 10**9), "ahead" if step_ms > 0 else "back"
+            size = format_duration(round(abs(step_ms) / 1000) * 10**9)
+            direction = "ahead" if step_ms > 0 else "back"
             self._log.warn(
                 f"Warning: this host's clock has jumped {direction} by {size}. Pruning is unaffected. "
                 "The backup's times follow the present clock: check that it is right"
@@ -328,12 +334,14 @@ class Writer:
                 await self.space.release_reserve(self.index)
                 await self._publish(self._commit, from_reserve=True)
             elif self._commit is not None:
-                self._commit, self._is_index_changed = None, True  # its index may name what is pruned now
+                self._commit = None  # its index may name what is pruned now
+                self._is_index_changed = True
             _, manifest, index = await self.retry(partial(layout.load, self.objects, self.sequence))
             if not prune(index):
                 return False
             await self.space.release_reserve(self.index)
-            manifest.index, manifest.clock_ms = layout.index_name(self.sequence + 1, self.id), self.clock.now_ms()
+            manifest.index = layout.index_name(self.sequence + 1, self.id)
+            manifest.clock_ms = self.clock.now_ms()
             manifest.ClearField("heads")  # the index has them
             index.ClearField("eras")
             index.eras.extend(self.index.eras)  # `clock_ms` belongs to this writer's
@@ -364,7 +372,8 @@ class Writer:
             else:
                 await self.upload(name, data)
 
-        manifest, previous = commit.manifest, self.manifest
+        manifest = commit.manifest
+        previous = self.manifest
         assert self._committing.locked() and commit is self._commit, "two commits are in progress"
         assert previous.next_position <= manifest.next_position, "the commit would undo committed changes"
         assert manifest.next_position <= self.next_position - len(self._unsent), "its changes are not all uploaded"
@@ -384,13 +393,17 @@ class Writer:
         self.sequence += 1
         if commit.index_data is not None or manifest.next_position > previous.next_position:
             self._data_sequence = self.sequence
-        self.manifest, self._restorable_ms = manifest, commit.restorable_ms
-        self._commit, self._is_commit_started = None, False
+        self.manifest = manifest
+        self._restorable_ms = commit.restorable_ms
+        self._commit = None
+        self._is_commit_started = False
 
     def _prepare(self) -> _Commit:
         """Moves the buffer to `_unsent`, and returns the commit of the current state."""
         assert self._commit is None and not self._unsent, "the previous commit is not complete"
-        index, index_data, clock_ms = self.index, None, self.clock.now_ms()
+        index = self.index
+        index_data = None
+        clock_ms = self.clock.now_ms()
         timelines = {timeline.id: timeline for timeline in index.timelines}
         for data, ids in pack(self._take_sections(), index.backup_id, self.sequence + 1):
             self._unsent.append((layout.changes_name(self.next_position, self.id), data))
@@ -400,13 +413,16 @@ class Writer:
                 timelines[timeline_id].head.end_position = self.next_position
                 self._changed_heads.add(timeline_id)
         manifest = Manifest(format=layout.FORMAT, backup_id=index.backup_id, writer=self.id, index=self.manifest.index)
-        manifest.next_position, manifest.changes_bytes = self.next_position, self.changes_bytes
+        manifest.next_position = self.next_position
+        manifest.changes_bytes = self.changes_bytes
         manifest.clock_ms = clock_ms
         manifest.settings.CopyFrom(self.manifest.settings)
         if self._is_index_changed or self._heads_bytes_left < 0:
             assert_restorable(index)
-            manifest.index, index_data = layout.index_name(self.sequence + 1, self.id), index.SerializeToString()
-            self._is_index_changed, self._changed_heads = False, set()
+            manifest.index = layout.index_name(self.sequence + 1, self.id)
+            index_data = index.SerializeToString()
+            self._is_index_changed = False
+            self._changed_heads = set()
             self._heads_bytes_left = max(1 << 20, _REWRITE_INDEX_FACTOR * len(index_data))
         for timeline_id in self._changed_heads:
             manifest.heads[timeline_id].CopyFrom(timelines[timeline_id].head)
@@ -418,7 +434,9 @@ class Writer:
         return _Commit(index_data, manifest, _restorable_backup_ms(index))
 
     def _take_sections(self) -> Iterator[Section]:
-        pending, self._pending, self._pending_bytes = self._pending, {}, 0
+        pending = self._pending
+        self._pending = {}
+        self._pending_bytes = 0
         self._urgent.clear()
         self.has_space.set()
         for parts in pending.values():

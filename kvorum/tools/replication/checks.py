@@ -89,7 +89,8 @@ def _future_quota(source: Description, replica: Description) -> int:
 
     A quota that is neither the cluster's nor the default comes from a member's flag, and stays.
     """
-    stored, given = replica.cluster_settings, source.cluster_settings
+    stored = replica.cluster_settings
+    given = source.cluster_settings
     unflagged_bytes = stored.quota_bytes if stored.HasField("quota_bytes") else DEFAULT_QUOTA_BYTES
     is_raised = given.HasField("quota_bytes") and (given.quota_bytes or inf) > (replica.quota_bytes or inf)
     if is_raised and not replica.entry.name and replica.quota_bytes == unflagged_bytes:
@@ -113,7 +114,8 @@ async def check_pair(source: Source, target: OperatorClient, host: Host, *, thor
             break
         # A running replicator may already have received the compacted revisions.
         await asyncio.sleep(RECHECK_S if replica.entry.replicator else 0)
-        before, replica = replica, await target.describe()
+        before = replica
+        replica = await target.describe()
         if replica.header.revision == before.header.revision:
             raise SourceCompacted(source_state.compact_revision)
     progress = replica.entry.progress
@@ -136,7 +138,8 @@ async def check_pair(source: Source, target: OperatorClient, host: Host, *, thor
 
 
 def _check_descriptions(source: Description, replica: Description, is_kvorum: bool) -> None:
-    source_entry, replica_entry = source.entry, replica.entry
+    source_entry = source.entry
+    replica_entry = replica.entry
     if is_kvorum:
         is_same_copy = source_entry.id == replica_entry.id
     else:

@@ -121,10 +121,13 @@ class Claim:
             epoch=origin.epoch,
         )
         claim = cls(target, claimed, pair.replica.max_request_bytes, host)
-        progress, cluster_id = claim.progress, pair.source.header.cluster_id
+        progress = claim.progress
+        cluster_id = pair.source.header.cluster_id
         if (progress.source_cluster_id, progress.source_id) != (cluster_id, origin.id):
             progress.source_id = progress.source_fingerprint = progress.source_index = 0
-        progress.source_cluster_id, progress.shared_caught_up_ms, progress.source_moved = cluster_id, 0, False
+        progress.source_cluster_id = cluster_id
+        progress.shared_caught_up_ms = 0
+        progress.source_moved = False
         return claim
 
     async def change(
@@ -193,9 +196,11 @@ class Claim:
         async with self._write_lock:
             request = ReplicateRequest(id=self.entry.id, version=self.entry.version)
             if len(data) > self.max_bytes:
-                request.total_bytes, request.checksum = len(data), zlib.crc32(data)
+                request.total_bytes = len(data)
+                request.checksum = zlib.crc32(data)
                 for offset in range(0, len(data), self.max_bytes):
-                    request.offset, request.data = offset, data[offset : offset + self.max_bytes]
+                    request.offset = offset
+                    request.data = data[offset : offset + self.max_bytes]
                     reply = await self.target.replicate(request)
                 return reply
         request.data = data

@@ -172,7 +172,8 @@ class Cutover:
             else:
                 replica = await self._prepare(entry)
             replica = await self._promote(replica)
-        self._stage, self._may_be_frozen = _Stage.PROMOTED, True
+        self._stage = _Stage.PROMOTED
+        self._may_be_frozen = True
         if replica.entry.attempt.source_id:
             await self._retire(replica.entry.attempt)
         self._may_be_frozen = False
@@ -184,7 +185,8 @@ class Cutover:
         require_same_access(pair.source, pair.replica)
         if self._options.leftovers is not None:
             await self._options.leftovers.check(source, pair.source, pair.replica)
-        source_header, replica_header = pair.source.header, pair.replica.header
+        source_header = pair.source.header
+        replica_header = pair.replica.header
         if source_header.cluster_id == replica_header.cluster_id and source_header.raft_term > replica_header.raft_term:
             self._host.info("The replica has the source's cluster ID and a lower term: restart clients such as Patroni")
         if source.freezes_with_alarm:
@@ -212,7 +214,8 @@ class Cutover:
             await abort_attempt(await source_of(self._connection, entry.attempt), self._target, entry.attempt)
             self._may_be_frozen = False
             if source.freezes_with_alarm:
-                current, replica = await source.describe(), await self._target.describe()
+                current = await source.describe()
+                replica = await self._target.describe()
                 if auth_version(current.users) != auth_version(replica.users):
                     raise ReplicationError(USERS_CHANGED)
         elif entry.attempt.phase == Attempt.ABORTED and is_source_of(await source.position(), entry.attempt):
@@ -305,7 +308,8 @@ class Cutover:
         await claim.change(ChangeRequest.OPEN, in_phase(attempt, Attempt.OPEN), attempt=attempt)
         self._stage = _Stage.OPEN
         self._host.info("Freezing the source")
-        self._frozen_at, self._may_be_frozen = self._now(), True
+        self._frozen_at = self._now()
+        self._may_be_frozen = True
         try:
             async with asyncio.timeout(None if endpoints else self._options.freeze_timeout_s):
                 return await self._freeze_and_copy_rest(source, session, claim, attempt)
@@ -338,7 +342,8 @@ class Cutover:
             raise ReplicationError("another cutover, an abort or an alarm interfered at the source")
         if self._options.leftovers is not None:
             await self._options.leftovers.recheck(source, final)
-        revision, leases = final.header.revision, final.leases
+        revision = final.header.revision
+        leases = final.leases
         await session.wait_for_revision(revision)
         for start in range(0, len(leases), LEASES_PER_WRITE):
             await claim.send(Changes(leases=leases[start : start + LEASES_PER_WRITE]))
@@ -446,7 +451,8 @@ class Cutover:
 
     async def _watch_for_source_change(self, replica: Description) -> None:
         """Polls etcd for as long as it responds, and returns once its alarms, revision or users have changed."""
-        source, attempt = EtcdSource(self._connection), replica.entry.attempt
+        source = EtcdSource(self._connection)
+        attempt = replica.entry.attempt
         while not self._source_change:
             await asyncio.sleep(SOURCE_CHECK_INTERVAL_S)
             try:

@@ -103,7 +103,8 @@ class Follower:
         reject it after a compaction, whose events the spool has recorded."""
         if self._spool is not None:
             pair = CheckedPair(await source.describe(), await self._target.describe(), None)
-            origin, replica = pair.source.entry, pair.replica.entry
+            origin = pair.source.entry
+            replica = pair.replica.entry
             if not source.has_catalog or (origin.lineage, origin.epoch) == (replica.lineage, replica.epoch):
                 return pair
             self._spool = None
@@ -149,7 +150,8 @@ class Follower:
                     await claim.refresh()
                     pair = await check_pair(source, self._target, self._host)
                 self._host.info(f"Following cluster {pair.source.header.cluster_id:x} from revision {claim.revision}")
-                spool, self._spool = self._spool, None
+                spool = self._spool
+                self._spool = None
                 await follow_claimed(source, claim, pair, self._host, spool)
             except TransientError as error:
                 pair = None

@@ -262,7 +262,8 @@ class Importer(NamedTuple):
         last = b""
         async with aclosing(OrderedWrites(claim)) as writes:
             for chunk in _chunks(rows):
-                data, last = chunk.SerializeToString(), chunk.rows[-1].key
+                data = chunk.SerializeToString()
+                last = chunk.rows[-1].key
                 not_before = now() + len(data) / self.rate_bytes
                 await writes.start(partial(_write_chunk, claim, data, last), len(data), max_in_flight)
                 await asyncio.sleep(not_before - now())
@@ -291,12 +292,14 @@ def _with_bump_marker(
 
 
 def _chunks(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[Changes]:
-    chunk, size_bytes = Changes(), 0
+    chunk = Changes()
+    size_bytes = 0
     for key, value in rows:
         chunk.rows.add(key=key, value=value)
         size_bytes += len(value)
         if size_bytes >= CHUNK_BYTES or len(chunk.rows) == CHUNK_ROWS:
             yield chunk
-            chunk, size_bytes = Changes(after_row=key), 0
+            chunk = Changes(after_row=key)
+            size_bytes = 0
     if chunk.rows:
         yield chunk

@@ -61,7 +61,9 @@ class Move:
     ) -> None:
         self._source = source
         self._importer = importer
-        self._target, self._name, self._host = importer.target, importer.name, importer.host
+        self._target = importer.target
+        self._name = importer.name
+        self._host = importer.host
         abort_command = abort_command or f"kvorumctl keyspace move {self._name} --abort"
         self._options = CutoverOptions(freeze_timeout_s, None, copies_settings=True, abort_command=abort_command)
         self._found_frozen = False
@@ -89,7 +91,8 @@ class Move:
         return at_source
 
     async def _run(self, keep_source: bool) -> Description:
-        at_source, at_target = await self._source_catalog(), await self._target.catalog(self._name)
+        at_source = await self._source_catalog()
+        at_target = await self._target.catalog(self._name)
         sources = {copy.entry.id: copy.entry for copy in at_source.keyspaces}
         if (
             any(copy.entry.id in sources for copy in at_target.keyspaces)
@@ -214,7 +217,8 @@ class Move:
     async def _follow_and_cut_over(
         self, origin: CatalogEntry, replica: CatalogEntry, follower: Follower
     ) -> Description:
-        following, ready = asyncio.create_task(follower.run()), asyncio.create_task(wait_until_verified(follower))
+        following = asyncio.create_task(follower.run())
+        ready = asyncio.create_task(wait_until_verified(follower))
         try:
             await asyncio.wait([following, ready], return_when=asyncio.FIRST_COMPLETED)
             if following.done():
@@ -225,7 +229,8 @@ class Move:
             await cancel_and_wait([following, ready])
 
     async def _cut_over(self, origin: CatalogEntry, replica: CatalogEntry) -> Description:
-        source, target = self._source.connection.in_keyspace(origin.id), self._target.open(replica)
+        source = self._source.connection.in_keyspace(origin.id)
+        target = self._target.open(replica)
         cutover = Cutover(source, target, self._host, self._options)
         self._found_frozen = False
         moved = await cutover.run()

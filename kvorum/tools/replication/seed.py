@@ -103,7 +103,9 @@ async def follow_named(
     A replica is seeded if there is none, or if its own source has compacted past it. Any other divergence needs
     `reseed`, because the replica may hold the only copy of writes that the source has lost.
     """
-    target, name, host = importer.target, importer.name, importer.host
+    target = importer.target
+    name = importer.name
+    host = importer.host
     reseed_ids = {entry.id for entry in await target.copies(name, CatalogEntry.REPLICA)} if reseed else set()
 
     async def delete_when_verified(old: list[CatalogEntry], origin: CatalogEntry, follower: Follower) -> None:

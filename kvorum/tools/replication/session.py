@@ -124,7 +124,8 @@ class ReplicationSession:
         )
 
     async def _follow_compactions(self) -> NoReturn:
-        claim, not_before = self._claim, 0.0
+        claim = self._claim
+        not_before = 0.0
         interval_s = ETCD_VERIFY_S if self._source.hash_stalls_writes else 0.0
         while True:
             await self.compact(self._latest.compact_revision)
@@ -189,7 +190,8 @@ class ReplicationSession:
 
     async def _track_source(self) -> NoReturn:
         """Polls the source forever, and raises TransientError if the replica is behind and makes no progress."""
-        revision, advanced_at = 0, self._now()
+        revision = 0
+        advanced_at = self._now()
         while True:
             was_caught_up = self._claim.revision >= self._latest.header.revision
             if self._polls is None:
@@ -198,14 +200,16 @@ class ReplicationSession:
                 received = self._pipeline.received_revision
                 self._observe(received, *await self._polls.next_position(self._latest if was_caught_up else None))
             if was_caught_up or revision != self._claim.revision or revision >= self._latest.header.revision:
-                revision, advanced_at = self._claim.revision, self._now()
+                revision = self._claim.revision
+                advanced_at = self._now()
             elif self._now() - advanced_at > STALLED_S:
                 raise TransientError(f"replication has stalled at revision {revision}")
             if self._polls is None:
                 await asyncio.sleep(POLL_S)
 
     async def _poll(self) -> Description:
-        received, polled_at_ms = self._pipeline.received_revision, self._host.now_ms()
+        received = self._pipeline.received_revision
+        polled_at_ms = self._host.now_ms()
         return self._observe(received, await self._source.position(), polled_at_ms)
 
     def _observe(self, received: int, position: Description, polled_at_ms: int) -> Description:
@@ -229,7 +233,8 @@ class ReplicationSession:
     def _update_lag(self) -> None:
         """Advances `caught_up_ms` to the time of the latest poll whose revision the replica has reached."""
         while self._samples and self._samples[0][0] <= self._claim.revision:
-            polled_at_ms, progress = self._samples.popleft()[1], self._claim.progress
+            polled_at_ms = self._samples.popleft()[1]
+            progress = self._claim.progress
             # With shared polls, the standby's reporter advances this time too, and it must not move back.
             progress.caught_up_ms = polled_at_ms if self._polls is None else max(progress.caught_up_ms, polled_at_ms)
 
@@ -316,7 +321,8 @@ class ReplicationSession:
         return match is not None
 
     def _record_verification(self, match: Progress) -> None:
-        self._intact_revision, self._verified_at = max(self._intact_revision, match.verified_revision), self._now()
+        self._intact_revision = max(self._intact_revision, match.verified_revision)
+        self._verified_at = self._now()
         progress = self._claim.progress
         progress.verified_compact_revision = progress.verified_hash = 0  # MergeFrom does not copy zeros.
         progress.MergeFrom(match)

@@ -82,7 +82,8 @@ class ShutdownDetector:
             ):
                 async for response in responses:
                     opening.reschedule(None)
-                    self._serves_until[endpoint], drain_s = inf, 0.0
+                    self._serves_until[endpoint] = inf
+                    drain_s = 0.0
                     if RawWatchResponse(response).count:
                         self.saw_write = True
                         break
@@ -100,7 +101,9 @@ class ShutdownDetector:
 
     async def wait_until_stopped(self) -> None:
         """Waits until no member can serve a client, or raises ReplicationError."""
-        deadline, closed_at, is_graceful = self._now() + STOP_TIMEOUT_S, inf, False
+        deadline = self._now() + STOP_TIMEOUT_S
+        closed_at = inf
+        is_graceful = False
         while True:
             if ports := await listening_endpoints(self._connection, [*self._endpoints, *self._peers]):
                 activity = f"accepts connections at {', '.join(ports)}"

@@ -164,7 +164,8 @@ class EtcdSource:
     async def hash(self, revision: int) -> rpc.HashKVResponse:
         """Returns HashKV. That scans the store and stalls the member's writes, so a follower computes it if
         possible."""
-        call, member = self._connection.call, await self._follower_endpoint()
+        call = self._connection.call
+        member = await self._follower_endpoint()
         reply = await call(api.HASH_KV, rpc.HashKVRequest(revision=revision), endpoint=member, timeout=None)
         # `_position` cannot detect a compaction at revision 0 or 1 with its Range, but HashKV reports it.
         self._known_compact_revision = max(self._known_compact_revision, reply.compact_revision)
@@ -258,7 +259,8 @@ class EtcdSource:
         URLs on other hosts, such as `localhost`, are ignored, because from here their ports may belong to another
         program.
         """
-        hosts, peers = set(map(_host, endpoints)), {}
+        hosts = set(map(_host, endpoints))
+        peers = {}
         for member in (await self._members()).members:
             for url in member.peerURLs:
                 with suppress(ValueError):  # The URL is not an address that can be checked from here.
@@ -339,7 +341,8 @@ class EtcdSource:
 
     async def lease_ttls(self, ids: Collection[int], member: str | None = None) -> dict[int, int]:
         """Returns the granted TTLs by lease ID. Leases that do not exist are left out."""
-        remaining, ttls = iter(ids), {}
+        remaining = iter(ids)
+        ttls = {}
 
         async def look_up() -> None:
             for lease_id in remaining:

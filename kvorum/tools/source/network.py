@@ -217,7 +217,8 @@ class ClusterConnection:
         The probe uses neither TLS nor a login, so that wrong credentials or a paused member do not look like a stopped
         member.
         """
-        address, loop = parse_endpoint(endpoint).address, asyncio.get_running_loop()
+        address = parse_endpoint(endpoint).address
+        loop = asyncio.get_running_loop()
         host, _, port = address.rpartition(":")
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):

@@ -83,7 +83,8 @@ class CatalogView:
         self.default = Description()
         """The description of the default keyspace, which each poll reads before the catalog."""
         self.fingerprint = self.index = 0
-        self.polled_ms, self.polled_at = 0, -inf
+        self.polled_ms = 0
+        self.polled_at = -inf
         """The start of the last successful poll, as Unix time and on the event loop's clock."""
         self.failures = 0
         self._member_id = 0
@@ -129,7 +130,8 @@ class CatalogView:
 
     async def poll(self, role: str) -> None:
         """Updates the view once. It lists all copies if a partial list is from another member or hides a deletion."""
-        started_ms, started_at = self._host.now_ms(), self._now()
+        started_ms = self._host.now_ms()
+        started_at = self._now()
         default = await describe_default(self.cluster)
         is_known = self.polled_ms > 0
         if default.queued_writes and default.entry.version < self.default.entry.version:  # This member may be behind.
@@ -149,9 +151,12 @@ class CatalogView:
             raise WrongRole(f"the endpoints of the {role} belong to several clusters")
         if not catalog.partial:
             self._full_poll_at = started_at + FULL_POLL_S
-        self.default, self.fingerprint = default, fingerprint(default.entry)
-        self.index, self._member_id = catalog.index, catalog.header.member_id
-        self.polled_ms, self.polled_at = started_ms, started_at
+        self.default = default
+        self.fingerprint = fingerprint(default.entry)
+        self.index = catalog.index
+        self._member_id = catalog.header.member_id
+        self.polled_ms = started_ms
+        self.polled_at = started_at
         self._merge_tombstones(listed, is_complete=not catalog.partial)
         for old, new in self._merge(listed, is_complete=not catalog.partial):
             self._on_change(old, new)

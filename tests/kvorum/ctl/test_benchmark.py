@@ -86,7 +86,8 @@ def test_benchmark_issues_expected_writes_and_cleans_up_in_batches(benchmark, db
 
 @pytest.mark.slow
 def test_benchmark_range_honours_limit_and_consistency_flags(benchmark, monkeypatch):
-    reads, read = Counter(), AsyncClient.range
+    reads = Counter()
+    read = AsyncClient.range
 
     async def recorded(self, **options):
         page = await read(self, **options)

@@ -85,7 +85,8 @@ def servers():
 
 def run_in_process(address, line, stdin, monkeypatch):
     """Runs a kvorumctl command line in this process."""
-    out, errors = io.BytesIO(), io.StringIO()
+    out = io.BytesIO()
+    errors = io.StringIO()
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin.encode())))
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(out))
     monkeypatch.setattr(sys, "stderr", errors)
@@ -133,7 +134,8 @@ def decode_fields(message):
         tag, offset = read_varint(message, offset)
         value, offset = read_varint(message, offset)
         if tag & 7 == 2:
-            part, offset = message[offset : offset + value], offset + value
+            part = message[offset : offset + value]
+            offset = offset + value
             try:
                 value = decode_fields(part) if offset <= len(message) else 1 / 0
             except ArithmeticError, IndexError:

@@ -119,9 +119,12 @@ def open_streams(channel):
 
 @pytest.mark.slow
 def test_console_needs_a_token_and_its_own_origin_even_with_roots_certificate(deployment, root):
-    east, tls = deployment.clusters[0], deployment.tls("root")
-    member, login = f"https://{east.addresses[0]}", json.dumps({"name": "root", "password": PASSWORD}).encode()
-    api, key = f"{member}/console/api", b'{"key": "aw=="}'
+    east = deployment.clusters[0]
+    tls = deployment.tls("root")
+    member = f"https://{east.addresses[0]}"
+    login = json.dumps({"name": "root", "password": PASSWORD}).encode()
+    api = f"{member}/console/api"
+    key = b'{"key": "aw=="}'
     assert "CommonName" in http(f"{member}/v3/auth/authenticate", tls, login)[1]
     token = {"Authorization": json.loads(http(f"{api}/v3/auth/authenticate", tls, login)[1])["token"]}
     entry = provision(root, "browsed")
@@ -141,7 +144,8 @@ def test_console_needs_a_token_and_its_own_origin_even_with_roots_certificate(de
 
 @pytest.mark.smoke
 def test_revoked_certificate_and_removed_identity_lose_streams_and_connections(deployment, proxy):
-    old, new = deployment.tls("old"), deployment.tls("new")
+    old = deployment.tls("old")
+    new = deployment.tls("new")
     deployment.run(0, "create", "alpha", "--common-name=old", "--common-name=new", "--weight=3", "--watches=9")
     with channel(proxy.address, old) as revoked, channel(proxy.address, new) as kept:
         wait_until(lambda: get(revoked) == "OK", "the tenant")
@@ -194,9 +198,11 @@ def test_invalid_flag_gets_a_clear_error_and_changes_nothing(deployment, root):
 
 @pytest.mark.full
 def test_unreachable_cluster_gets_a_clear_error_and_affects_only_unknown_clients(deployment, root):
-    before, east = provision(root, "stayer"), deployment.clusters[0]
+    before = provision(root, "stayer")
+    east = deployment.clusters[0]
     with Port() as port:
-        down, file = f"127.0.0.1:{port.number}", deployment.directory / "down.yaml"
+        down = f"127.0.0.1:{port.number}"
+        file = deployment.directory / "down.yaml"
         for command in (
             [*deployment.command(0, "update", "stayer", "--weight=2")[:5], f"--endpoints={down}"],
             deployment.command(0, "move", "stayer", f"--to={down}"),
@@ -228,7 +234,8 @@ def test_identities_move_with_the_keyspace_and_a_conflict_is_reported(deployment
         Port() as port,
         deployment.proxy(SERVE | {"metrics-addr": f"https://127.0.0.1:{port.number}", "workers": "2"}) as proxy,
     ):
-        tls, url = deployment.tls("mover"), f"https://127.0.0.1:{port.number}/proxy/metrics"
+        tls = deployment.tls("mover")
+        url = f"https://127.0.0.1:{port.number}/proxy/metrics"
         deployment.run(0, "create", "mover", "--common-name=mover", "--requests-per-second=1000")
         with channel(proxy.address, tls) as probe:
             wait_until(lambda: get(probe) == "OK", "the tenant")
@@ -265,7 +272,8 @@ def test_identities_move_with_the_keyspace_and_a_conflict_is_reported(deployment
 
 @pytest.mark.full
 def test_rate_limit_holds_across_proxies_at_different_members():
-    limit, seconds = 20, 10
+    limit = 20
+    seconds = 10
     with running_deployment(1, size=3, flags={"bcrypt-cost": "4"}) as deployment, ExitStack() as stack:
         (cluster,) = deployment.clusters
         deployment.run(0, "create", "busy", "--common-name=busy", f"--requests-per-second={limit}")
@@ -273,7 +281,8 @@ def test_rate_limit_holds_across_proxies_at_different_members():
         proxies = [stack.enter_context(cluster.proxy(flags | {"endpoints": address})) for address in cluster.addresses]
         channels = [stack.enter_context(channel(proxy.address, deployment.tls("busy"))) for proxy in proxies]
         pool = stack.enter_context(ThreadPoolExecutor(2 * len(channels)))
-        admitted, rejected = [0] * len(channels), 0
+        admitted = [0] * len(channels)
+        rejected = 0
         started_at = time.monotonic()
         while sum(admitted) < limit * seconds or min(admitted) < limit or rejected < limit:
             assert time.monotonic() < started_at + 120
@@ -305,7 +314,8 @@ def login(channel, user):
 def test_member_serves_keyspace_metrics_only_to_operators(deployment, root):
     provision(root, "secretive")
     east = deployment.clusters[0]
-    url, token = f"https://{east.addresses[0]}/metrics", login(channel(east.addresses[0], east.tls), "root")
+    url = f"https://{east.addresses[0]}/metrics"
+    token = login(channel(east.addresses[0], east.tls), "root")
     for tls, headers, sees_keyspaces in [
         (deployment.tls("root"), {}, True),
         (east.tls, {"Authorization": f"Bearer {token}"}, True),
@@ -323,7 +333,9 @@ def test_member_serves_keyspace_metrics_only_to_operators(deployment, root):
 
 @pytest.mark.slow
 def test_no_operator_rpc_serves_a_tenant_or_a_user_without_the_root_role(deployment, proxy, root):
-    entry, east, tls = provision(root, "walker"), deployment.clusters[0], deployment.tls("walker")
+    entry = provision(root, "walker")
+    east = deployment.clusters[0]
+    tls = deployment.tls("walker")
     root.add_user("plain", PASSWORD)
     root_token, plain_token = (login(channel(east.addresses[0], east.tls), user) for user in ("root", "plain"))
     with ExitStack() as stack:
@@ -368,7 +380,8 @@ def test_no_operator_rpc_serves_a_tenant_or_a_user_without_the_root_role(deploym
             request = requests[path.removeprefix(prefixes[1])]
             assert isinstance(call(direct, path, request, (("token", root_token),)), bytes), path
 
-    url, body = f"https://{east.addresses[0]}/console/api/keyspace/v3/kv/range", b'{"key": "aw=="}'
+    url = f"https://{east.addresses[0]}/console/api/keyspace/v3/kv/range"
+    body = b'{"key": "aw=="}'
     for operator, user, is_served in [
         (root_token, own_token, True),
         (plain_token, own_token, False),

@@ -33,7 +33,8 @@ def test_proxy_is_unhealthy_and_holds_calls_until_it_knows_the_active_cluster(tm
     with start_kvorum() as active, start_kvorum() as standby, ThreadPoolExecutor() as pool:
         with Client([active.address], timeout=DEADLINE_S) as root:
             root.call(PROVISION, CreateRequest(name="a", nonce=1, lineage=1, settings={"authorities": ["127.0.0.1"]}))
-        endpoints, flags = [active.address, standby.address], {"serve-keyspaces": "true", "workers": str(workers)}
+        endpoints = [active.address, standby.address]
+        flags = {"serve-keyspaces": "true", "workers": str(workers)}
         if layout == "clusters":
             clusters = [{"name": f"c{index}", "endpoints": [address]} for index, address in enumerate(endpoints)]
             (path := tmp_path / "clusters.yaml").write_text(json.dumps({"clusters": clusters}))

@@ -103,7 +103,8 @@ def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(deployment, pro
 
         with db.watch("k") as changes:
             with db.lock("l"):
-                waiting, writing = pool.submit(lock), pool.submit(write)
+                waiting = pool.submit(lock)
+                writing = pool.submit(write)
                 try:
                     for source in (0, 1):
                         deployment.run(source, "move", "moving", "--freeze-timeout=30s", to=1 - source)
@@ -187,7 +188,8 @@ def test_quota_alarm_and_snapshot_are_per_tenant(deployment, proxy, tmp_path):
         small.call(api.COMPACT, CompactionRequest(revision=small.status().revision, physical=True))
         small.call(api.ALARM, disarm)
         small.put("own-key", "v")
-    tls, file = deployment.tls("small"), tmp_path / "small.db"
+    tls = deployment.tls("small")
+    file = tmp_path / "small.db"
     flags = [
         f"--endpoints=https://{proxy.address}",
         f"--cacert={tls.ca}",
@@ -308,7 +310,8 @@ def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(deployment, pro
     listing = TxnRequest(success=[{"request_range": {"key": b"a", "range_end": b"z"}}])
     cluster = deployment.clusters[0]
     with ExitStack() as stack, ThreadPoolExecutor() as pool, root_client(cluster) as root:
-        changes, held = [], []
+        changes = []
+        held = []
         for number, name in enumerate(names, 1):
             entry = root.call(CREATE, CreateRequest(name=name, nonce=number, lineage=number)).entry
             db = stack.enter_context(deployment.client(proxy, name))
@@ -316,7 +319,8 @@ def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(deployment, pro
             change = in_keyspace(CHANGE, entry.id)
             request = ChangeRequest(action="FREEZE", id=entry.id, version=entry.version, attempt={"id": 1})
             root.call(change, request)
-            request.action, request.version = ChangeRequest.THAW, entry.version + 1
+            request.action = ChangeRequest.THAW
+            request.version = entry.version + 1
             changes.append((change, request))
             held.append(pool.submit(db.call, api.TXN, listing))
         with deployment.client(proxy, "east") as east:

@@ -55,7 +55,8 @@ class Operator:
         await self._retry(delete_copies)
 
     async def move(self, keyspace: Keyspace, target: ServingCluster) -> None:
-        source, self.homes[keyspace] = self.homes[keyspace], target
+        source = self.homes[keyspace]
+        self.homes[keyspace] = target
         meter = nullcontext(SimpleNamespace(advance=int))
         importer = Importer(self._catalogs[target], keyspace.name, 1 << 30, lambda *_: meter, self._host)
         await self._retry(lambda: Move(self._catalogs[source], importer, 5.0).run(keep_source=False))
@@ -63,7 +64,8 @@ class Operator:
     async def revoke(self, certificate: Certificate, keyspace: Keyspace) -> None:
         async def revoke_in_keyspace() -> None:
             catalog = self._catalogs[self.homes[keyspace]]
-            entry, settings = (await catalog.find(keyspace.name)).entry, Settings()
+            entry = (await catalog.find(keyspace.name)).entry
+            settings = Settings()
             if certificate.revocation not in entry.settings.revoked_certificates:
                 settings.CopyFrom(entry.settings)
                 settings.revoked_certificates.append(certificate.revocation)

@@ -82,11 +82,13 @@ def _failure(error: EtcdError) -> CommandFailed:
 
 def _show(session: Session, created: InitResponse | None) -> None:
     if created is not None:
-        cluster_id, names = created.cluster_id, sorted(member.name for member in created.members)
+        cluster_id = created.cluster_id
+        names = sorted(member.name for member in created.members)
         text = f"Created cluster {cluster_id:x} of {', '.join(names)}\n"
     else:
         listed = session.call(MemberListRequest())
-        cluster_id, names = listed.header.cluster_id, sorted(member.name for member in listed.members)
+        cluster_id = listed.header.cluster_id
+        names = sorted(member.name for member in listed.members)
         text = f"Cluster {cluster_id:x} of {', '.join(names)} exists already\n"
     fields = {"cluster_id": f"{cluster_id:x}", "members": names, "created": created is not None}
     session.show(None, lambda: text, json=fields)

@@ -107,7 +107,8 @@ def downgrade(invocation: Invocation) -> None:
     from kvorum.ctl.session import Session
     from kvorum.pb.rpc_pb2 import DowngradeRequest, DowngradeResponse
 
-    name, arguments = invocation.command.name, invocation.flags.arguments
+    name = invocation.command.name
+    arguments = invocation.flags.arguments
     version = ""
     if name != "cancel":
         if not arguments or not arguments[0]:

@@ -199,7 +199,8 @@ def _plan(context: OperatorContext, snapshot: Snapshot, contents: Contents, sour
 
     Raises CommandFailed if the command could not finish after the commit.
     """
-    flags, now_ms = context.flags, context.host.now_ms()
+    flags = context.flags
+    now_ms = context.host.now_ms()
     if contents.has_auth and context.session.user is None and not flags["cert"]:
         raise CommandFailed("the source has authentication: pass --user=root, or root's certificate")
     keeps_revision = flags["replica"] or flags["keep-revision"]
@@ -263,7 +264,8 @@ def _names(entries: Sequence[CatalogEntry]) -> str:
 
 async def wait_for_members(context: OperatorContext, source_id: bytes, wait_s: float) -> Sequence[Member]:
     """Waits until every member has started and votes. Raises CommandFailed if the cluster has another source."""
-    connection, deadline = context.keyspaces.connection, time.monotonic() + wait_s
+    connection = context.keyspaces.connection
+    deadline = time.monotonic() + wait_s
     while True:
         try:
             _require_source(await OperatorClient(connection).peek(), source_id)

@@ -67,7 +67,8 @@ async def revoke_in_keyspace(context: OperatorContext, entry: CatalogEntry, newe
 
 async def revoke_in_cluster(context: OperatorContext, newest: _Lists) -> list[Outcome]:
     """Adds to the default keyspace the revocations of `newest` that it lacks."""
-    connection, now_s = context.keyspaces.connection, context.host.now_ms() // 1000
+    connection = context.keyspaces.connection
+    now_s = context.host.now_ms() // 1000
     operator = OperatorClient(connection)
 
     async def send(items: Sequence[_Revoked]) -> None:

@@ -110,7 +110,8 @@ class BackupSource:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[Snapshot]:
         """Exports the moment to a temporary file."""
-        target, warnings = target_of(self._flags), list[str]()
+        target = target_of(self._flags)
+        warnings: list[str] = []
         with TemporaryDirectory(prefix="kvorum-restore-") as directory:
             path = Path(directory, "snapshot")
             with ProgressBar("exporting", 0) as progress:

@@ -67,7 +67,8 @@ def format_summary(summary: dict[str, Any], width: int, session: Session) -> str
         table += "\n" + format_columns(PROXY_HEADINGS, list(map(_proxy_row, proxies)), width, session.style.colours)
     lines = [summary["headline"]]
     if summary["state"]:  # otherwise no member has responded
-        expiry_s, backup = summary["certificates_expire_in_s"], summary["backup"]
+        expiry_s = summary["certificates_expire_in_s"]
+        backup = summary["backup"]
         lines += [
             f"State: {summary['state']}",
             f"Repairs: {', '.join('{peer_url} ({step})'.format(**repair) for repair in summary['repairs']) or 'none'}",
@@ -93,7 +94,8 @@ def format_summary(summary: dict[str, Any], width: int, session: Session) -> str
 
 
 def _row(member: dict[str, Any]) -> tuple[str, ...]:
-    used, quota = member["used_bytes"], member["quota_bytes"]
+    used = member["used_bytes"]
+    quota = member["quota_bytes"]
     return (
         *(member["name"], member["id"], member["endpoint"].rpartition("://")[2], member["role"]),
         "" if member["lag_entries"] is None else str(member["lag_entries"]),

@@ -62,7 +62,8 @@ GRACE_MS: Final = 3_600_000
 
 @operator_command
 async def follow(context: OperatorContext) -> None:
-    session, flags = context.session, context.flags
+    session = context.session
+    flags = context.flags
     retention_ms, commit_ms = read_follow_flags(flags)
     limits = session.limits_with(stream_window_bytes=WATCH_WINDOW_BYTES, max_stream_window_bytes=0)
 
@@ -186,10 +187,12 @@ async def verify(session: Session, backup: Backup) -> None:
 
 @_reading_command
 async def export(session: Session, backup: Backup) -> None:
-    target, path = target_of(session.flags), Path(session.flags.arguments[0]).resolve()
+    target = target_of(session.flags)
+    path = Path(session.flags.arguments[0]).resolve()
     if path.exists() and not path.is_file():  # the rename would replace a device
         raise CommandFailed(f"{path} is not a regular file", EXIT_BAD_ARGUMENTS)
-    is_cluster, warnings = session.keyspace is None, list[str]()
+    is_cluster = session.keyspace is None
+    warnings: list[str] = []
     if is_cluster:
         replay = replay_cluster(backup, target, path.parent, warnings.append)
     else:

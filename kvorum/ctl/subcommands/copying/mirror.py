@@ -79,7 +79,8 @@ async def differences(
 ) -> AsyncIterator[tuple[bytes, KeyValue | None]]:
     """Yields (destination key, source item) for each key that differs; the item is None for a key that the source
     lacks."""
-    source_item, mirror_item = await _next_data_key(source), await _next_data_key(mirror)
+    source_item = await _next_data_key(source)
+    mirror_item = await _next_data_key(mirror)
     while source_item is not None or mirror_item is not None:
         name = mapping(source_item.key) if source_item is not None else b""
         if mirror_item is None or (source_item is not None and name < mirror_item.key):
@@ -91,7 +92,8 @@ async def differences(
         else:
             if source_item.value != mirror_item.value or (leases and source_item.lease != mirror_item.lease):
                 yield name, source_item
-            source_item, mirror_item = await _next_data_key(source), await _next_data_key(mirror)
+            source_item = await _next_data_key(source)
+            mirror_item = await _next_data_key(mirror)
 
 
 async def _next_data_key(items: AsyncIterator[KeyValue]) -> KeyValue | None:
@@ -130,7 +132,10 @@ class Batch:
         self._bytes += len(name)
 
     def take(self) -> list[RequestOp]:
-        ops, self._ops, self._keys, self._bytes = self._ops, [], set(), 0
+        ops = self._ops
+        self._ops = []
+        self._keys = set()
+        self._bytes = 0
         return ops
 
 
@@ -220,7 +225,8 @@ class Mirror:
         Without the history, a key that only the destination has may be its own, deleted at the source, or lost there
         in a recovery. An older value at the source may be such a loss too. Only the operator can tell.
         """
-        count, listed = 0, list[str]()
+        count = 0
+        listed: list[str] = []
         async for name, item in self._differences("comparing", revision):
             if item is not None and (item.mod_revision > self.revision or (self._options.leases and item.lease)):
                 continue  # a missed put, or a key whose lease has expired only in the mirror
@@ -463,7 +469,8 @@ class Mirror:
     async def check(self) -> int:
         """Returns the number of keys that differ from the source."""
         while True:
-            count, self.mismatches = 0, []
+            count = 0
+            self.mismatches = []
             try:
                 async for name, item in self._differences("comparing", self.revision):
                     count += 1

@@ -106,7 +106,8 @@ async def cutover(context: OperatorContext) -> None:
     if replica_all.is_selected(context):
         await replica_all.cutover(context)
         return
-    stop_command, timeout_s = context.flags["stop-source"], context.freeze_timeout_s
+    stop_command = context.flags["stop-source"]
+    timeout_s = context.freeze_timeout_s
     can_prompt = sys.stdin.isatty() or not stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)  # not /dev/null
     stop = partial(run_stop_command, stop_command) if stop_command else _prompt_for_stop if can_prompt else None
     connection = await connect_source(context)
@@ -122,7 +123,8 @@ async def cutover(context: OperatorContext) -> None:
     cutover_run = Cutover(connection, await context.target(), context.host, options)
     if context.flags["dry-run"]:
         source, replica, verified = await cutover_run.dry_run()
-        revision, lag_revisions = replica.header.revision, source.header.revision - replica.header.revision
+        revision = replica.header.revision
+        lag_revisions = source.header.revision - replica.header.revision
         hashes = "HashKV matches" if verified else "HashKV was not compared, since the source has compacted further"
         context.show(
             f"Ready for a cutover at revision {revision}, {lag_revisions} behind. {hashes}. Nothing was changed.\n",
@@ -196,7 +198,8 @@ async def _can_abort_normally(target: Awaitable[OperatorClient], attempt_ids: li
 
 @operator_command
 async def promote(context: OperatorContext) -> None:
-    bump, keep_leases = explicit_bump(context.flags), context.flags["keep-leases"]
+    bump = explicit_bump(context.flags)
+    keep_leases = context.flags["keep-leases"]
     if context.flags["dry-run"] and not context.flags["restored"]:
         raise CommandFailed("--dry-run requires --restored", EXIT_BAD_ARGUMENTS)
     if not context.flags["force"] and not context.flags["dry-run"]:

@@ -51,7 +51,8 @@ def _source(context: OperatorContext) -> CatalogClient:
 
 
 async def status(context: OperatorContext) -> None:
-    now_ms, inventory = context.host.now_ms(), await Inventory.read(context.keyspaces)
+    now_ms = context.host.now_ms()
+    inventory = await Inventory.read(context.keyspaces)
     rows = [
         {"name": name, **status_of(copy, now_ms), "source_moved": copy.entry.progress.source_moved}
         for name in (DEFAULT, *inventory.named)
@@ -65,7 +66,8 @@ async def status(context: OperatorContext) -> None:
 
 
 async def follow(context: OperatorContext, on_start: Callable[[ClusterFollower], None]) -> None:
-    source, target = _source(context), context.keyspaces
+    source = _source(context)
+    target = context.keyspaces
     reseed = context.flags["reseed"]
     follower = ClusterFollower(source, target, concurrent_importers(context, target), context.host, reseed=reseed)
     on_start(follower)
@@ -85,7 +87,8 @@ async def follow(context: OperatorContext, on_start: Callable[[ClusterFollower],
 
 
 async def cutover(context: OperatorContext) -> None:
-    source, is_dry_run = _source(context), context.flags["dry-run"]
+    source = _source(context)
+    is_dry_run = context.flags["dry-run"]
     abort_command = command_line(context, "replica", "abort", "--all-keyspaces")
     options = CutoverOptions(context.freeze_timeout_s, None, abort_command=abort_command)
     leftovers = leftover_checker(context, source.connection, consent=context.flags["leave-behind"])
@@ -137,7 +140,8 @@ async def promote_restored(context: OperatorContext, bump_revision: int | None, 
     """Each promotion is conditional on the entry that was listed, so one that has changed since then fails."""
     if context.session.keyspace or context.flags["all-keyspaces"]:
         raise CommandFailed("--restored cannot be combined with --keyspace or --all-keyspaces", EXIT_BAD_ARGUMENTS)
-    inventory, is_dry_run = await Inventory.read(context.keyspaces), context.flags["dry-run"]
+    inventory = await Inventory.read(context.keyspaces)
+    is_dry_run = context.flags["dry-run"]
     copies = {(copy.entry.name, copy.entry.id): copy for name in inventory.names for copy in inventory.copies(name)}
     entries = awaiting_promotion([copy.entry for copy in copies.values()])
     chosen = {entry.name or DEFAULT: copies[entry.name, entry.id] for entry in entries}

@@ -42,7 +42,9 @@ class Usage:
     """The sums of FIELDS for a prefix and its folders. Each includes the folders below it."""
 
     def __init__(self, prefix: bytes, separator: bytes, depth: int) -> None:
-        self.prefix, self.separator, self.depth = prefix, separator, depth
+        self.prefix = prefix
+        self.separator = separator
+        self.depth = depth
         self.range: Range = prefix or b"\0", end_of_prefix(prefix)
         self.has_history = True
         self.is_restricted = False
@@ -55,7 +57,8 @@ class Usage:
             sums = self._sums[folder]
             for index, count in enumerate(counts):
                 sums[index] += count
-            parent, folder = folder, folder_of(key, len(folder), self.separator, 1)
+            parent = folder
+            folder = folder_of(key, len(folder), self.separator, 1)
             if folder == parent:
                 return
 
@@ -104,7 +107,9 @@ async def _query_member(
         for item in page.prefixes:
             usage.add(item.prefix, item.keys, item.live_bytes, item.history_versions, item.history_bytes)
         usage.is_restricted |= page.restricted
-        request.key, request.position, is_first = page.next_key, page.next_position, False
+        request.key = page.next_key
+        request.position = page.next_position
+        is_first = False
         progress.advance(1)
     return True
 
@@ -132,7 +137,8 @@ def clip_ranges(ranges: Iterable[Range], bounds: Range) -> Iterator[Range]:
     """The parts of the ranges within `bounds`, in order and without overlaps."""
     lowest, limit = bounds
     for key, range_end in sorted(ranges):
-        start, end = max(key, lowest), range_end or key + b"\0"
+        start = max(key, lowest)
+        end = range_end or key + b"\0"
         if limit != FROM_KEY and (end == FROM_KEY or end > limit):
             end = limit
         if key and (end == FROM_KEY or start < end):
@@ -143,7 +149,8 @@ def clip_ranges(ranges: Iterable[Range], bounds: Range) -> Iterator[Range]:
 
 
 def _show(session: Session, usage: Usage) -> None:
-    rows, known = usage.rows(), len(FIELDS) if usage.has_history else 2
+    rows = usage.rows()
+    known = len(FIELDS) if usage.has_history else 2
     if session.format == "json":
         prefixes = [
             {"prefix": escape(prefix), **dict(zip(FIELDS[:known], sums, strict=False))} for prefix, sums in rows

@@ -37,18 +37,21 @@ def range_request(flags: ParsedFlags) -> RangeRequest:
     key, end = parse_key_range(flags, "get")
     if flags["consistency"] not in ("l", "s"):
         raise CommandFailed(f"unknown consistency flag {quoted(flags['consistency'])}", EXIT_BAD_FORMAT)
-    order, target = flags["order"], flags["sort-by"]
+    order = flags["order"]
+    target = flags["sort-by"]
     if order.upper() not in _ORDERS:
         raise CommandFailed(f"bad sort order {order}", EXIT_BAD_FORMAT)
     if target.upper() not in _TARGETS:
         raise CommandFailed(f"bad sort target {target}", EXIT_BAD_FORMAT)
     for revision_kind in ("create", "mod"):
-        minimum, maximum = flags[f"min-{revision_kind}-rev"], flags[f"max-{revision_kind}-rev"]
+        minimum = flags[f"min-{revision_kind}-rev"]
+        maximum = flags[f"max-{revision_kind}-rev"]
         if maximum and minimum > maximum:
             raise CommandFailed(
                 f"--min-{revision_kind}-rev ({minimum}) is above --max-{revision_kind}-rev ({maximum})", EXIT_BAD_FORMAT
             )
-    sorted_by, sort_order = _TARGETS[target.upper()], _ORDERS[order.upper()]
+    sorted_by = _TARGETS[target.upper()]
+    sort_order = _ORDERS[order.upper()]
     if (sorted_by, sort_order) == (RangeRequest.KEY, RangeRequest.ASCEND):
         sort_order = RangeRequest.NONE  # the default order, in which the server can stop at the limit
     return RangeRequest(

@@ -93,7 +93,8 @@ class AccessPlanner:
                 continue
             if error := self._scope_error(scope):
                 self._plan.problems.append((declared.lines[scope], error))
-            before, after = old and permission_text(scope, old), permission_text(scope, access)
+            before = old and permission_text(scope, old)
+            after = permission_text(scope, access)
             self._changes.append(Change("change" if old else "add", "role", name, "permission", before, after))
             # A grant replaces the scope's access. So it first gets both kinds, and loses one with the revocations.
             both = union(old, access)
@@ -153,7 +154,8 @@ class AccessPlanner:
                 self._add(Change("remove", "user", name, "role", role), Stage.REVOKE, RevokeRole(name, role))
 
     def _plan_new_user(self, name: str, declared: DeclaredUser) -> None:
-        is_pattern, no_password = bool(declared.is_pattern), bool(declared.no_password)
+        is_pattern = bool(declared.is_pattern)
+        no_password = bool(declared.no_password)
         change = Change("add", "user", name, after="pattern" if is_pattern else "no password" if no_password else None)
         first_roles = frozenset[str]()
         shadowed = [pattern for pattern in self._patterns if name.startswith(pattern[:-1])]

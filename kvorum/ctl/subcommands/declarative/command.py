@@ -70,7 +70,8 @@ async def export(context: OperatorContext) -> None:
 
 @operator_command
 async def apply(context: OperatorContext) -> None:
-    flags, session = context.flags, context.session
+    flags = context.flags
+    session = context.session
     on_gain = _on_gain(session)
     data = _read_file(flags["file"])
     source = "standard input" if flags["file"] == "-" else flags["file"]

@@ -83,7 +83,8 @@ class DeletionPlanner:
             self.problems.append(f"{gain}. To lock them out, {remedy}. To accept that, pass --allow-pattern")
 
     def _plan_revocations(self) -> None:
-        revoked, names = self._state.revoked, sorted(self._to_revoke)
+        revoked = self._state.revoked
+        names = sorted(self._to_revoke)
         if revoked is None or not names:
             return
         if error := revoked_names_error([*revoked.names, *names], revoked.max_count):

@@ -57,9 +57,11 @@ def exceeded_limits(plan: Plan, declaration: Declaration, state: State) -> Itera
 
 def _name_error(step: Step, state: State) -> str | None:
     if isinstance(step, model.AddUser) and state.server is not Server.ETCD:
-        kind, name = "user", step.user
+        kind = "user"
+        name = step.user
     elif isinstance(step, model.AddRole) and state.server is Server.KEYSPACE:
-        kind, name = "role", step.role
+        kind = "role"
+        name = step.role
     else:
         return None
     return f"a {kind} name is limited to {MAX_NAME_BYTES} bytes" if len(name.encode()) > MAX_NAME_BYTES else None
@@ -91,7 +93,8 @@ def _largest_request(step: Step) -> Message | None:
 
 
 def _line_of(step: Step, declaration: Declaration) -> int:
-    roles, users = declaration.roles or {}, declaration.users or {}
+    roles = declaration.roles or {}
+    users = declaration.users or {}
     match step:
         case model.AddRole(role):
             return roles[role].line
@@ -107,7 +110,8 @@ def peak_bytes(declaration: Declaration, state: State) -> int:
     sizes = [_role_bytes(name, permissions) for name, permissions in peak_roles(declaration, state).items()]
     declared_users = declaration.users or {}
     for name in state.users.keys() | declared_users.keys():
-        current, declared = state.users.get(name, User()), declared_users.get(name, model.DeclaredUser(0))
+        current = state.users.get(name, User())
+        declared = declared_users.get(name, model.DeclaredUser(0))
         roles = current.roles | (declared.roles or frozenset())
         user = StoredUser(name=name.encode(), options={"no_password": True})
         if current.is_pattern or declared.is_pattern:

@@ -229,7 +229,8 @@ def _merged(settings: KeyspaceSettings) -> KeyspaceSettings:
 def _member_state(default: Description, keyspaces: Sequence[Keyspace]) -> State:
     """Unlike the calls of the auth API, a description also works at a replica, and shows who has no password."""
     has_identities = default.users.identities.enabled  # without them, patterns and per-user permissions have no effect
-    users, roles = {}, {}
+    users = {}
+    roles = {}
     for user in (identity.StoredUser.FromString(item.SerializeToString()) for item in default.users.users):
         is_pattern = has_identities and user.is_pattern
         names = frozenset(user.pattern_roles if is_pattern else user.roles)

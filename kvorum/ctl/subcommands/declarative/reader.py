@@ -277,7 +277,8 @@ def _permission(entries: dict[str, _Entry], switches: set[str]) -> tuple[Scope, 
         raise ValueError("takes only one of prefix, from-key and end")
     key = _bytes(entries[kinds[0]].value)
     if "from-key" in switches or ("prefix" in switches and not key):
-        key, end = key or b"\0", FROM_KEY
+        key = key or b"\0"
+        end = FROM_KEY
     elif "prefix" in switches:
         end = end_of_prefix(key)
     else:

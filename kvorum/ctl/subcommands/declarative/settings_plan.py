@@ -82,7 +82,8 @@ class SettingsPlanner:
         self._changes[name] = settings
 
     def _plan_update(self, current: Keyspace, declared: DeclaredSettings) -> None:
-        name, wanted = current.name, declared.values
+        name = current.name
+        wanted = declared.values
         if current.state != "active":
             if current.state in ("moved", "retired") or _differences(current.settings, wanted) != KeyspaceSettings():
                 text = _MOVED if current.state == "moved" else inactive_text("it", current.state)
@@ -103,7 +104,8 @@ class SettingsPlanner:
         self._changes[name] = changed
 
     def _check(self, declared: DeclaredSettings, changed: KeyspaceSettings, current: Keyspace, old_quota: int) -> None:
-        problems, quota = self._plan.problems, changed.quota_bytes
+        problems = self._plan.problems
+        quota = changed.quota_bytes
         is_lowered_below_use = quota and quota <= current.used_bytes and not 0 < old_quota <= quota
         if is_lowered_below_use and not self._allow_over_quota:
             text = f"{current.used_bytes} bytes are in use, so writes would fail with this quota"

@@ -82,7 +82,8 @@ def _user_document(name: str, user: User) -> dict[str, Any]:
 
 
 def _permission_document(scope: Scope, access: Access) -> dict[str, Any]:
-    key, end = scope.key, scope.range_end
+    key = scope.key
+    end = scope.range_end
     document: dict[str, Any] = {access: _key_text(key)}
     if (key, end) == (b"\0", FROM_KEY):
         document = {access: "", "prefix": True}

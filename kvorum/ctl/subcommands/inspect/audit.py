@@ -80,7 +80,8 @@ def audit(invocation: Invocation) -> int:
 
 def _credential_flags(invocation: Invocation) -> set[str]:
     """Which of --key and --user belong to the connection flags before `audit`, as a shell alias sets them."""
-    flags, words = invocation.flags, invocation.words
+    flags = invocation.flags
+    words = invocation.words
     index = first_positional_index(invocation.path[:1], words) or 0
     leading = flags.changed - parse(flags_of(invocation.path), words[index + 1 :]).changed
     is_alias = (
@@ -112,14 +113,16 @@ def _selection(flags: ParsedFlags, filters: set[str]) -> Selection:
         except ValueError as error:
             raise CommandFailed(f"--{name}: {error}", EXIT_BAD_ARGUMENTS) from None
 
-    has_key, now_ms = "key" in filters, time.time_ns() // 10**6
+    has_key = "key" in filters
+    now_ms = time.time_ns() // 10**6
     require(flags.arguments or not sys.stdin.isatty(), "audit needs the audit log files, or - for standard input")
     require(has_key or not flags["prefix"], "--prefix needs --key")
     require(flags["key"] or flags["prefix"] or not has_key, "--key must not be empty without --prefix")
     require(flags["top"] in ("", "user", "client", "prefix"), "--top must be user, client or prefix")
     require(flags["top"] == "prefix" or "depth" not in flags.changed, "--depth needs --top=prefix")
     require(flags["depth"] >= 1, "--depth must be at least 1")
-    since_ms, until_ms = time_ms("since", -inf), time_ms("until", inf)
+    since_ms = time_ms("since", -inf)
+    until_ms = time_ms("until", inf)
     require(since_ms <= now_ms, f"--since is in the future: it is now {format_time(now_ms)}. Check the time zone")
     if until_ms < since_ms:
         text = f"--until ({format_time(int(until_ms))}) is before --since ({format_time(int(since_ms))})"
@@ -142,7 +145,8 @@ class _Inputs:
     def __init__(self, since_s: float) -> None:
         self._since_s = since_s
         self.has_failed = False
-        self._first_s, self._last_s = inf, -inf
+        self._first_s = inf
+        self._last_s = -inf
         self._keyspaces: set[str] = set()
 
     def explain_no_match(self, selection: Selection) -> str:
@@ -174,7 +178,8 @@ class _Inputs:
             with file:
                 for entry in read_entries(file, warn):
                     if "dropped" not in entry.line:
-                        self._first_s, self._last_s = min(self._first_s, entry.time_s), max(self._last_s, entry.time_s)
+                        self._first_s = min(self._first_s, entry.time_s)
+                        self._last_s = max(self._last_s, entry.time_s)
                         self._keyspaces.add(entry.line.get("keyspace", ""))
                         yield entry
                     elif entry.time_s >= self._since_s:
@@ -212,7 +217,8 @@ def _row(entry: Entry) -> Sequence[str]:
 
 
 def _op_text(op: Line) -> str:
-    key, end = op["key"], op.get("range_end", "")
+    key = op["key"]
+    end = op.get("range_end", "")
     if not end:
         keys = quote(key)
     elif unescape(end) == FROM_KEY and unescape(key) in (b"", b"\0"):
@@ -263,7 +269,8 @@ def _print_table(headings: Sequence[str], rows: Iterator[Sequence[str]]) -> None
     widths = [0] * len(headings)
     pending = [headings]
     while block := [[printable(cell) or EMPTY_CELL for cell in row] for row in islice(rows, ALIGNED_ROWS)]:
-        lines, pending = [*pending, *block], []
+        lines = [*pending, *block]
+        pending = []
         for index, column in enumerate(zip(*lines, strict=True)):
             widths[index] = min(max(widths[index], *map(len, column)), MAX_COLUMN_CHARS)
         for cells in lines:

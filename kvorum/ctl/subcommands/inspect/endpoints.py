@@ -113,7 +113,8 @@ def _check_health(session: Session, endpoint: str) -> Health:
         names = [ALARM_NAMES[alarm.alarm] for alarm in alarms.alarms if alarm.alarm]
         error = f"Active Alarm(s): {', '.join(names)}" if names else _storage_error(session, endpoint)
     except CommandFailed as failure:
-        error, hint = failure.text, failure.hint
+        error = failure.text
+        hint = failure.hint
     return Health(endpoint, not error, format_duration(time.perf_counter_ns() - started_at), error, hint)
 
 
@@ -134,7 +135,8 @@ def linearizable_read(session: Session, endpoint: str) -> None:
 
 def _query_each(session: Session, request: Any, subject: str) -> tuple[list[tuple[str, Any]], str]:
     """Query each endpoint. Returns the responses and the last error."""
-    results, last_error = [], ""
+    results = []
+    last_error = ""
     for endpoint in target_endpoints(session):
         try:
             results.append((endpoint, session.call(request, endpoint=endpoint)))

@@ -75,7 +75,8 @@ def member_row(name: str, endpoint: str, before: MemberSample, latest: MemberSam
 
 def _counter_increase(before: MemberSample, latest: MemberSample, name: str, **labels: str) -> float:
     """A counter's increase; after a reset, its current value."""
-    last, current = sum_series(before.samples, name, **labels), sum_series(latest.samples, name, **labels)
+    last = sum_series(before.samples, name, **labels)
+    current = sum_series(latest.samples, name, **labels)
     return current - last if current >= last else current
 
 
@@ -95,12 +96,14 @@ class _MemberSampler:
         return list(self._pool.map(self._read, [endpoint for _, endpoint in self._names]))
 
     def _read(self, endpoint: str) -> MemberSample:
-        session, timeout_s = self._session, self._session.timeout_s
+        session = self._session
+        timeout_s = self._session.timeout_s
         try:
             status: StatusResponse = session.call(StatusRequest(), endpoint=endpoint)
         except CommandFailed as error:
             return MemberSample(time.perf_counter(), None, 0.0, (), error.text)
-        read_latency_s, problems = 0.0, []
+        read_latency_s = 0.0
+        problems = []
         if not status.isLearner:  # learners reject linearizable reads
             started_at = time.perf_counter()
             try:

@@ -60,7 +60,8 @@ def _validate(name: str, flags: ParsedFlags) -> None:
 
 
 async def _run(session: Session, prefix: str) -> None:
-    flags, endpoints = session.flags, session.endpoints
+    flags = session.flags
+    endpoints = session.endpoints
     async with AsyncExitStack() as stack:
         # The load stays on its endpoints, but the cleanup can fail over.
         client = await stack.enter_async_context(open_client(session))
@@ -94,7 +95,8 @@ async def _run(session: Session, prefix: str) -> None:
 
 async def _check_quota(session: Session, connection: AsyncClient) -> None:
     """History takes space until the next compaction, and a full quota stops the writes of all clients."""
-    flags, name = session.flags, session.command.name
+    flags = session.flags
+    name = session.command.name
     writes = (0 if name == "range" else flags["total"]) + (flags["keys"] if name in ("range", "txn") else 0)
     needed = writes * (flags["value-size"] + len(flags["prefix"]) + ROW_OVERHEAD_BYTES)
     try:

@@ -191,7 +191,8 @@ def _free_port() -> int:
 
 def _environment(session: Session) -> dict[str, str]:
     """This process's environment with the effective global flags, after prompting for passwords."""
-    flags, kwargs = session.flags, session.client_kwargs
+    flags = session.flags
+    kwargs = session.client_kwargs
     values = {
         flag.name: format_flag_value(flag, flags[flag.name])
         for flag in GLOBAL_FLAGS

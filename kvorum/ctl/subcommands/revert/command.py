@@ -52,8 +52,11 @@ _PREFIX_HINT: Final = "To revert the keys that begin with it, add --prefix."
 
 class Revert:
     def __init__(self, session: Session, client: AsyncClient, key: bytes, range_end: bytes) -> None:
-        self._session, self._flags, self._client = session, session.flags, client
-        self._key, self._range_end = key, range_end
+        self._session = session
+        self._flags = session.flags
+        self._client = client
+        self._key = key
+        self._range_end = range_end
         self._report = Report(session)
         self._limits = TxnLimits(self._flags["max-txn-ops"], self._flags["max-request-bytes"] or TXN_BYTES)
         self._is_lease_gone: dict[int, bool] = {}
@@ -136,7 +139,8 @@ class Revert:
                 size_bytes += difference.write.size_bytes + len(difference.current_value or b"")
                 if len(group) >= GROUP_KEYS or size_bytes >= GROUP_BYTES:
                     yield group
-                    group, size_bytes = [], 0
+                    group = []
+                    size_bytes = 0
         yield group
 
     async def _look_up_leases(self, leases: set[int]) -> None:

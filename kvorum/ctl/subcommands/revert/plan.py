@@ -92,7 +92,9 @@ class Batcher:
         """Returns the previous batch if this write starts a new one; otherwise an empty list."""
         full: list[Write] = []
         if len(self.writes) >= self._limits.max_ops or self._size_bytes + write.size_bytes > self._limits.max_bytes:
-            full, self.writes, self._size_bytes = self.writes, [], 0
+            full = self.writes
+            self.writes = []
+            self._size_bytes = 0
         self.writes.append(write)
         self._size_bytes += write.size_bytes
         return full

@@ -65,7 +65,8 @@ class Report:
         action = "delete" if write.value is None else "update" if write.mod_revision else "create"
         self.planned[action] += 1
         self._taken_from_leases += difference.current_lease not in (0, write.lease)
-        key, values = quoted(write.key), describe_values(difference)
+        key = quoted(write.key)
+        values = describe_values(difference)
         self._print(f"{action} {key}: {values}", {"action": action, "key": escape(write.key), "values": values})
 
     def skip(self, write: Write, reason: Skip) -> None:

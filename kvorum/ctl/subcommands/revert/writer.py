@@ -35,7 +35,9 @@ async def gone_leases(client: AsyncClient, leases: Iterable[int]) -> set[int]:
 
 async def probe_max_ops(client: AsyncClient, key: bytes, max_ops: int) -> int:
     """The server's --max-txn-ops, up to `max_ops`. No call reports it, so this sends transactions that only compare."""
-    accepted, rejected, ops = 0, max_ops + 1, max_ops
+    accepted = 0
+    rejected = max_ops + 1
+    ops = max_ops
     while ops > accepted:
         try:
             await call(client, api.TXN, TxnRequest(compare=[Compare(key=key)] * ops))
@@ -61,7 +63,9 @@ def _guarded_txn(writes: list[Write]) -> TxnRequest:
             request.success.add().request_delete_range.key = key
         else:
             put = request.success.add().request_put
-            put.key, put.value, put.lease = key, value, lease
+            put.key = key
+            put.value = value
+            put.lease = lease
     return request
 
 

@@ -248,7 +248,8 @@ def _show_role(session: Session, role: str, reply: AuthRoleGetResponse) -> None:
 
 
 def _format_permission_range(permission: Permission) -> bytes:
-    key, end = permission.key, permission.range_end
+    key = permission.key
+    end = permission.range_end
     if not end:
         return b"\t" + key
     text = b"\t[" + key + (b", <open ended>" if end == FROM_KEY else b", " + end + b")")

@@ -84,7 +84,8 @@ async def _revoke_in_keyspace(context: OperatorContext, certificate: RevokedCert
         raise CommandFailed(text, hint=NOT_ACTIVE_HINT)
 
     def edit(settings: Settings) -> None:
-        cutoff_s, revoked = time.time() - EXPIRY_MARGIN_S, settings.revoked_certificates
+        cutoff_s = time.time() - EXPIRY_MARGIN_S
+        revoked = settings.revoked_certificates
         others = [item for item in revoked if item.digest != certificate.digest and not 0 < item.expires_s < cutoff_s]
         del revoked[:]
         revoked.extend([*others, _lasting(certificate)])
@@ -128,7 +129,8 @@ async def _warn_of_proxy_names(context: OperatorContext, names: Sequence[str]) -
 
 @operator_command
 async def unrevoke(context: OperatorContext) -> None:
-    entry, flags = await selected_keyspace(context), context.flags
+    entry = await selected_keyspace(context)
+    flags = context.flags
     if not (flags["name"] or flags["serial"] or flags["oldest"]):
         raise CommandFailed("certificate unrevoke needs --name, --serial or --oldest", EXIT_BAD_ARGUMENTS)
     lists: Identities | Settings = await read_identities(context) if entry is None else entry.settings

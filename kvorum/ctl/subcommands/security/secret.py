@@ -77,17 +77,20 @@ def issue(invocation: Invocation) -> None:
     targets = {name: IssuedFiles.at(out / name if is_list else out, name) for name in names}
     with clear_errors(path):
         secret = read_secret(path)
-        signers, mark = secret.client_cas, proxy_mark(names[0]) if flags["proxy"] else ""
+        signers = secret.client_cas
+        mark = proxy_mark(names[0]) if flags["proxy"] else ""
         if flags["tenant"]:
             from kvorum.ctl.admin.proxies import find_tenant  # it loads the client
 
             tenant, endpoints = find_tenant(invocation)
-            signers, mark = secret.tenant_cas, tenant.uri
+            signers = secret.tenant_cas
+            mark = tenant.uri
         for files in targets.values():  # A mistake must not leave half of a list issued.
             _check_directory(files.ca.parent, files, path, files.key if mark else None)
         # No certificate outlasts its CA, whose last day must not become that of all.
         longest_s = min(validity_s, signers[0].expiry_s - time.time())
-        expiries, copies = [], []
+        expiries = []
+        copies = []
         for index, (name, files) in enumerate(targets.items()):
             share = 1 - spread_s / validity_s * (index + random.random()) / len(names)
             # Members would authenticate all clients of a proxy as the user that its certificate names.
@@ -178,7 +181,8 @@ class IssuedFiles(NamedTuple):
 
 
 def _names(flags: ParsedFlags) -> list[str]:
-    names, file = list(flags.arguments[1:]), flags["names-file"]
+    names = list(flags.arguments[1:])
+    file = flags["names-file"]
     if "names-file" in flags.changed:
         try:
             with nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as source:

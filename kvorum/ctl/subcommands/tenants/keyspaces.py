@@ -136,7 +136,8 @@ def _explaining_tombstones(body: _Body) -> _Body:
 @operator_command
 @_explaining_tombstones
 async def create(context: OperatorContext) -> None:
-    name, settings = _name_argument(context), settings_from_flags(context)
+    name = _name_argument(context)
+    settings = settings_from_flags(context)
     try:
         created = await context.keyspaces.create(name, settings, context.host.new_id())
     except NameTaken:
@@ -214,7 +215,8 @@ async def update(context: OperatorContext) -> None:
 
 @operator_command
 async def delete(context: OperatorContext) -> None:
-    name, requested_id = _name_argument(context), context.flags["id"]
+    name = _name_argument(context)
+    requested_id = context.flags["id"]
     if "id" not in context.flags.changed and await _has_moved(context, name):
         await context.confirm(f"Keyspace {name} has moved. Without its tombstone, `cluster apply` may create it again.")
         await context.keyspaces.delete_tombstones(name)
@@ -256,7 +258,8 @@ async def _keep_name_reserved(context: OperatorContext, moved: CatalogEntry) -> 
 @contextmanager
 def _open_snapshot(context: OperatorContext) -> Iterator[SnapshotFile]:
     """The checked part of FILE that --from-keyspace selects."""
-    path, requested_name = context.flags.arguments[1], context.flags["from-keyspace"]
+    path = context.flags.arguments[1]
+    requested_name = context.flags["from-keyspace"]
     keyspace = (
         validate_name(requested_name) if "from-keyspace" in context.flags.changed and requested_name != "-" else None
     )
@@ -277,7 +280,8 @@ def _open_snapshot(context: OperatorContext) -> Iterator[SnapshotFile]:
 @_explaining_tombstones
 async def import_(context: OperatorContext) -> None:
     importer = new_importer(context, context.keyspaces, _name_argument(context))
-    settings, bump = settings_from_flags(context), bump_from_flags(context.flags)
+    settings = settings_from_flags(context)
+    bump = bump_from_flags(context.flags)
     with _open_snapshot(context) as file:
         if file.original is not None:
             settings = settings_from_flags(context, await importer.inherited_settings(file.original))

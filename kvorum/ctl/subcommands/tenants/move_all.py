@@ -24,8 +24,10 @@ UNLISTED_TARGET = (
 
 
 async def move_all(context: OperatorContext) -> None:
-    source, target = context.keyspaces, CatalogClient(context.other_cluster("to", "target"), context.host)
-    importer, timeout_s = concurrent_importers(context, target), context.freeze_timeout_s
+    source = context.keyspaces
+    target = CatalogClient(context.other_cluster("to", "target"), context.host)
+    importer = concurrent_importers(context, target)
+    timeout_s = context.freeze_timeout_s
     abort_command = command_line(context, "keyspace", "move", "--all", "--abort")
     check = None if context.flags["ignore-proxies"] else move_check(source.connection, target.connection)
 

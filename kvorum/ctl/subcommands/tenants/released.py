@@ -50,7 +50,8 @@ async def list_(context: OperatorContext) -> None:
 
 @operator_command
 async def add(context: OperatorContext) -> None:
-    name, cluster = _name_argument(context), _cluster(context)
+    name = _name_argument(context)
+    cluster = _cluster(context)
     await cluster.edit_released_names(add=[ReleasedName(name=name)])
     _warn_if_full(context, await cluster.released_names())
     context.show(f"Proxies deny the name {quoted(name)} unless a tenant has it\n", {"name": name})
@@ -58,7 +59,8 @@ async def add(context: OperatorContext) -> None:
 
 @operator_command
 async def lift(context: OperatorContext) -> None:
-    name, cluster = _name_argument(context), _cluster(context)
+    name = _name_argument(context)
+    cluster = _cluster(context)
     if name not in (await cluster.released_names()).entries:
         hint = "Each cluster has its own list, which `kvorumctl keyspace released list` shows."
         raise CommandFailed(f"this cluster has not released the name {quoted(name)}", hint=hint)

@@ -17,7 +17,8 @@ LIMITS: Final = ("requests_per_second", "write_bytes_per_second", "read_bytes_pe
 
 def settings_from_flags(context: OperatorContext, base: Settings | None = None) -> Settings:
     """As `OperatorContext.settings`, with the tenant's flags. Raises CommandFailed."""
-    settings, flags = context.settings(base), context.flags
+    settings = context.settings(base)
+    flags = context.flags
 
     def values(flag: str) -> Sequence[str]:
         if flag in flags.changed and not flags[flag]:

@@ -39,7 +39,9 @@ class Retries:
     async def __call__[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Returns the call's result. It raises StoreFull at once, since only the caller can free space."""
         now = asyncio.get_running_loop().time
-        deadline, delay_s, has_failed = now() + self._timeout_s, 0.0, False
+        deadline = now() + self._timeout_s
+        delay_s = 0.0
+        has_failed = False
         try:
             while True:
                 try:

@@ -104,7 +104,8 @@ class ClusterFollower:
 
     async def run(self) -> None:
         """Follows the source until all replicas are promoted. An unreachable cluster is an error only at the start."""
-        source, target = self._source, self._target
+        source = self._source
+        target = self._target
         await with_retries(lambda: target.poll("target"), TOOL_STEP)
         await with_retries(lambda: source.poll("source"), TOOL_STEP)
         self._check_roles()
@@ -117,7 +118,8 @@ class ClusterFollower:
             await cancel_and_wait(self._tasks)
 
     def _check_roles(self) -> None:
-        source, target = self._source.default, self._target.default
+        source = self._source.default
+        target = self._target.default
         require_two_clusters(source, target, "--source and --endpoints")
         if target.entry.state == CatalogEntry.REPLICA and target.entry.lineage not in (0, source.entry.lineage):
             raise WrongRole("the target's default keyspace is a replica of another source, or the source was replaced")
@@ -128,7 +130,8 @@ class ClusterFollower:
         return [copy for copy in self._source.by_id.values() if copy.entry.state in SERVING]
 
     async def _follow(self) -> None:
-        source, target = self._source, self._target
+        source = self._source
+        target = self._target
         while any(name.startswith(FOLLOW_ALL) and not self._is_dead(name) for name in self._active_at):
             await target.refreshed()
             if self._rival is not None:
@@ -205,7 +208,8 @@ class ClusterFollower:
 
     def _is_promoted(self) -> bool:
         """Returns whether the target has taken over at least one keyspace, and all that the source still serves."""
-        source, target = self._source, self._target
+        source = self._source
+        target = self._target
         if self._default is not None and target.default.entry.state == CatalogEntry.REPLICA:
             return False
         if any(follower.activity == Activity.FOLLOWING for follower in self._followers.values()):
@@ -219,10 +223,12 @@ class ClusterFollower:
     def _summarize(self) -> Summary:
         activities = Counter(follower.activity for follower in self._followers.values())
         latest = {tracked.origin_id: tracked for tracked in self._reporter.tracked.values()}
-        times, lag_revisions = [self._source.polled_ms], 0
+        times = [self._source.polled_ms]
+        lag_revisions = 0
         reports = shared_reports(copy.entry for copy in self._target.by_id.values())
         for copy in self._served_at_source():
-            follower, tracked = self._followers[copy.entry.name], latest.get(copy.entry.id)
+            follower = self._followers[copy.entry.name]
+            tracked = latest.get(copy.entry.id)
             if tracked is not None and tracked.claim is not None:
                 follower.caught_up_ms = tracked.progress.caught_up_ms or follower.caught_up_ms
                 lag_revisions += max(0, copy.header.revision - tracked.claim.revision)
@@ -235,7 +241,8 @@ class ClusterFollower:
                 times.append(follower.caught_up_ms or follower.discovered_ms)
         retries = self._standby.retries + self._reporter.failures + self._source.failures + self._target.failures
         if self._default is not None and self._target.default.entry.state == CatalogEntry.REPLICA:
-            claim, retries = self._default.claim, retries + self._default.interruptions
+            claim = self._default.claim
+            retries = retries + self._default.interruptions
             progress = self._target.default.entry.progress if claim is None else claim.progress
             waiting = Activity.FAILED if self._default_failed else Activity.WAITING
             activities[waiting if claim is None else Activity.FOLLOWING] += 1
@@ -244,7 +251,8 @@ class ClusterFollower:
         return Summary(activities, min(times), lag_revisions, retries)
 
     async def _follow_default(self) -> None:
-        host, logged = self._host.prefixed(DEFAULT), ""
+        host = self._host.prefixed(DEFAULT)
+        logged = ""
         target = OperatorClient(self._target.cluster.connection)
         self._default = Follower(self._source.cluster.connection, target, host)
         while self._target.default.entry.state == CatalogEntry.REPLICA:
@@ -254,7 +262,8 @@ class ClusterFollower:
             except ReplicationError as error:
                 if str(error) != logged:
                     host.warn(f"Not followed: {error}")
-                logged, self._default_failed = str(error), True
+                logged = str(error)
+                self._default_failed = True
                 await asyncio.sleep(BACKOFF_MAX_S)
                 self._default_failed = False
 

@@ -141,7 +141,8 @@ class KeyspaceFollower:
 
     def __init__(self, standby: Standby, name: str) -> None:
         self._standby = standby
-        self._source, self._target = standby.source, standby.target
+        self._source = standby.source
+        self._target = standby.target
         self.backlog = standby.backlog
         self._name = name
         self._host = standby.host.prefixed(name)
@@ -155,7 +156,8 @@ class KeyspaceFollower:
         self._problem = ""
         self._rejected = _Rejection(None, 0.0, 0.0)
         self.activity = Activity.WAITING
-        self.caught_up_ms, self.discovered_ms = 0, standby.host.now_ms()
+        self.caught_up_ms = 0
+        self.discovered_ms = standby.host.now_ms()
         """The summary measures the lag from `caught_up_ms`, or from `discovered_ms` until a replica has caught up."""
 
     def notify(self) -> None:
@@ -200,7 +202,8 @@ class KeyspaceFollower:
         self._problem = problem
 
     def _plan(self) -> Plan:
-        source, name = self._source, self._name
+        source = self._source
+        name = self._name
         cluster = SourceCluster(source.cluster_id, source.fingerprint, source.index)
         copies = source.copies(name), self._target.copies(name)
         return plan_keyspace(cluster, *copies, self._errors, self._standby.reseed_ids)
@@ -212,7 +215,8 @@ class KeyspaceFollower:
             self._log_problem(f"Not followed: {plan.problem}", self._host.warn)
         replicas = [copy.entry for copy in self._target.copies(self._name) if copy.entry.state == CatalogEntry.REPLICA]
         if plan.origin is None and not plan.deleted and not plan.notes:
-            self.activity, self._failures = Activity.FAILED if plan.problem else Activity.IDLE, 0
+            self.activity = Activity.FAILED if plan.problem else Activity.IDLE
+            self._failures = 0
             await self._wait_for_change(changes)
         elif not all(map(self._standby.is_unclaimed, replicas)):
             self.activity = Activity.WAITING
@@ -234,7 +238,8 @@ class KeyspaceFollower:
         its last poll.
         """
         assert is_deletable(entry), "a standby deletes only replicas and imports without a cutover in progress"
-        source, progress = self._source, entry.progress
+        source = self._source
+        progress = entry.progress
         if progress.source_id and progress.source_id not in source.by_id and entry.id not in self._standby.reseed_ids:
             catalog = await source.cluster.catalog(self._name)
             default = await describe_default(source.cluster)
@@ -260,7 +265,8 @@ class KeyspaceFollower:
 
     async def _store_note(self, replica: Description, note: Progress) -> None:
         """Claims a replica that is not followed, and has the reporter add the note's fields to its stored progress."""
-        entry, name = replica.entry, self._standby.name
+        entry = replica.entry
+        name = self._standby.name
         if entry.replicator != name:
             target = self._target.cluster.open(entry)
             await target.change(entry, ChangeRequest.CLAIM, lambda current: current.replicator == name, replicator=name)
@@ -274,11 +280,13 @@ class KeyspaceFollower:
 
     async def _seed(self, origin: Description) -> None:
         """Creates a replica of `origin`, and follows it."""
-        standby, entry = self._standby, origin.entry
+        standby = self._standby
+        entry = origin.entry
         if entry.state != CatalogEntry.ACTIVE:  # A frozen origin is about to move, or to become active again.
             self.activity = Activity.WAITING
             return
-        source, is_small = self._source.cluster.open(entry), origin.used_bytes <= SMALL_BYTES
+        source = self._source.cluster.open(entry)
+        is_small = origin.used_bytes <= SMALL_BYTES
         source_report = Progress(
             source_cluster_id=self._source.cluster_id,
             source_id=entry.id,
@@ -314,7 +322,8 @@ class KeyspaceFollower:
 
     async def _resume(self, origin: Description, replica: Description) -> None:
         """Checks an existing replica against `origin`, and follows it. A divergence is recorded for the next plan."""
-        source, target = self._source.cluster.open(origin.entry), self._target.cluster.open(replica.entry)
+        source = self._source.cluster.open(origin.entry)
+        target = self._target.cluster.open(replica.entry)
         self.activity = Activity.FAILED if self._failures > 1 else Activity.WAITING
         async with self._standby.check_slot():
             if is_full(replica.quota_bytes, origin, replica):
@@ -331,7 +340,9 @@ class KeyspaceFollower:
         await self._follow(pair, claim, None)
 
     async def _claim(self, pair: CheckedPair) -> Claim:
-        name, entry, origin = self._standby.name, pair.replica.entry, pair.source.entry
+        name = self._standby.name
+        entry = pair.replica.entry
+        origin = pair.source.entry
         target = self._target.cluster.open(entry)
         if (entry.replicator, entry.epoch, entry.progress.source_id) == (name, origin.epoch, origin.id):
             # The claim is still this process's. A new one would change the catalog, which every proxy then reads.
@@ -340,7 +351,8 @@ class KeyspaceFollower:
 
     async def _follow(self, pair: CheckedPair, claim: Claim, spool: WatchSpool | None) -> None:
         """Copies events to the claimed replica. Returns when the plan has changed, or the replica has diverged."""
-        standby, source = self._standby, self._source.cluster.open(pair.source.entry)
+        standby = self._standby
+        source = self._source.cluster.open(pair.source.entry)
         while standby.backlog.size_bytes > BACKLOG_BYTES // 2:
             await asyncio.sleep(RETRY_S)
         if (previous := standby.reporter.tracked.get(claim.entry.id)) is not None:
@@ -362,8 +374,10 @@ class KeyspaceFollower:
         replica."""
         await self._target.refreshed()
         while True:
-            changes, plan = self._changes, self._plan()
-            origin, replica = plan.origin, plan.replica
+            changes = self._changes
+            plan = self._plan()
+            origin = plan.origin
+            replica = plan.replica
             if origin is None or replica is None or plan.deleted or plan.notes:
                 return
             if (origin.entry.id, replica.entry.id) != (self._origin_id, claim.entry.id):
@@ -394,7 +408,8 @@ class KeyspaceFollower:
         wanted = origin.entry.settings
         if is_full(wanted.quota_bytes, origin, replica):
             wanted = without_quota(wanted)
-        now, rejected = asyncio.get_running_loop().time(), self._rejected
+        now = asyncio.get_running_loop().time()
+        rejected = self._rejected
         if wanted == rejected.settings and now < rejected.retry_at:
             return False
         # The second attempt releases this replica's former identities, for which another replica may be waiting.

@@ -76,7 +76,8 @@ class Reporter:
     def track(self, replica_id: int, progress: Progress) -> Tracked:
         """Starts to store `progress` in the replica's entry, including any later change to that object."""
         tracked = self.tracked.setdefault(replica_id, Tracked(progress, 0.0))
-        tracked.progress, tracked.tracked_at = progress, self._now()
+        tracked.progress = progress
+        tracked.tracked_at = self._now()
         return tracked
 
     async def run(self) -> NoReturn:
@@ -135,7 +136,9 @@ class Reporter:
 
     def _update(self, tracked: Tracked) -> bool:
         """Updates a replica's progress from the source's last poll. Returns whether the replica keeps up."""
-        source, claim, progress = self._source, tracked.claim, tracked.progress
+        source = self._source
+        claim = tracked.claim
+        progress = tracked.progress
         if claim is None or (origin := source.by_id.get(tracked.origin_id)) is None:
             return False
         entry = origin.entry
@@ -143,19 +146,24 @@ class Reporter:
             return False
         has_all = origin.header.revision <= claim.revision and not origin.queued_writes
         if has_all and progress.caught_up_ms < source.polled_ms:
-            progress.caught_up_ms, progress.source_revision = source.polled_ms, claim.revision
-        progress.source_id, progress.source_quota_bytes = tracked.origin_id, entry.settings.quota_bytes
+            progress.caught_up_ms = source.polled_ms
+            progress.source_revision = claim.revision
+        progress.source_id = tracked.origin_id
+        progress.source_quota_bytes = entry.settings.quota_bytes
         if progress.source_fingerprint != source.fingerprint or progress.source_index < source.index:
-            progress.source_fingerprint, progress.source_index = source.fingerprint, source.index
+            progress.source_fingerprint = source.fingerprint
+            progress.source_index = source.index
         return progress.caught_up_ms >= source.polled_ms - MAX_SHARED_LAG_MS
 
     def _start_write(self, entry: CatalogEntry, tracked: Tracked, shares: bool, slots: asyncio.Semaphore) -> None:
         changes = Changes(progress=tracked.progress)
         progress = changes.progress
-        progress.reported_ms, progress.shared_caught_up_ms = self._host.now_ms(), self._shared_ms if shares else 0
+        progress.reported_ms = self._host.now_ms()
+        progress.shared_caught_up_ms = self._shared_ms if shares else 0
         version = max(entry.version, 0 if tracked.claim is None else tracked.claim.entry.version)
         request = ReplicateRequest(id=entry.id, version=version, data=changes.SerializeToString())
-        tracked.written_at, tracked.may_share = inf, shares or tracked.may_share or is_shared(entry)
+        tracked.written_at = inf
+        tracked.may_share = shares or tracked.may_share or is_shared(entry)
 
         async def write() -> None:
             try:

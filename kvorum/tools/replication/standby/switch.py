@@ -54,7 +54,8 @@ class Inventory(NamedTuple):
 
     @classmethod
     async def read(cls, cluster: CatalogClient) -> Inventory:
-        default, named = await describe_default(cluster), dict[str, list[Description]]()
+        default = await describe_default(cluster)
+        named: dict[str, list[Description]] = {}
         for copy in await with_shared_progress(cluster, None):
             named.setdefault(copy.entry.name, []).append(copy)
         return cls(cluster, default, named)
@@ -128,7 +129,8 @@ class ClusterCutover:
         options: CutoverOptions,
         leftovers: LeftoverChecker,
     ) -> None:
-        self._source, self._target = source, target
+        self._source = source
+        self._target = target
         self._results = results
         self._options = options
         self._leftovers = leftovers
@@ -239,7 +241,8 @@ class ClusterCutover:
     async def _cut_over(
         self, source: Inventory, target: Inventory, origin: Description, replica: Description, dry_run: bool, host: Host
     ) -> Result:
-        is_named, client = bool(origin.entry.name), target.open(replica.entry)
+        is_named = bool(origin.entry.name)
+        client = target.open(replica.entry)
         if replica.entry.state == CatalogEntry.ACTIVE and origin.entry.state == CatalogEntry.RETIRED:
             return Result.of(replica, "already promoted")
         leftovers = None if is_named or dry_run else self._leftovers
@@ -296,7 +299,8 @@ def promotable(target: Inventory) -> tuple[list[Description], list[Result]]:
 
     Among several replicas of a name it prefers one that has ever caught up, and then the newest.
     """
-    chosen, others = [], []
+    chosen = []
+    others = []
     for name in target.names:
         replicas = [copy for copy in target.copies(name, CatalogEntry.REPLICA) if not copy.entry.progress.source_moved]
         if serving := target.copies(name, *SERVING):

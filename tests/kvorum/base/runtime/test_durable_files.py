@@ -45,7 +45,8 @@ def generate_certificate(out):
 
 def use_secret(out):
     class Flags(dict):
-        changed, arguments = (), (f"{out}/secret", "root")
+        changed = ()
+        arguments = (f"{out}/secret", "root")
 
     flags = Flags({"host": [], "out": f"{out}/a/b", "validity": "1d", "no-common-name": False})
     flags |= {"tenant": "", "proxy": False, "names-file": "", "force": True}
@@ -62,7 +63,8 @@ def create_private_ca(out):
 
 @pytest.mark.parametrize("write", [save_snapshot, export_backup, generate_certificate, use_secret, create_private_ca])
 def test_contents_and_directory_entries_are_synced_before_success(write, tmp_path, monkeypatch):
-    synced, out = {}, tmp_path / "out"
+    synced = {}
+    out = tmp_path / "out"
     out.mkdir()
 
     def fsync(descriptor):

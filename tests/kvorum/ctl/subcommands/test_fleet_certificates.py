@@ -117,7 +117,8 @@ def test_bad_names_change_nothing(run, keyspace):
 @pytest.mark.parametrize("command", ["certificate revoke", "keyspace update shop --revoke-certificate"])
 def test_revocation_keeps_concurrent_changes(run, monkeypatch, command):
     run(f"{ISSUE} a --tenant=shop")
-    update, rivals = keyspace_settings.update_settings, ["x", "y"]
+    update = keyspace_settings.update_settings
+    rivals = ["x", "y"]
 
     async def update_after_a_rival(keyspace, entry, settings):
         if rivals:

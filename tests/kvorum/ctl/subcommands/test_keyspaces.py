@@ -114,7 +114,8 @@ def test_keyspace_move_under_writes_and_compactions_keeps_keys_leases_and_auth(c
     )
     old.call(api.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=700))
     old.put("large", bytes(1_400_000), lease=7)
-    revisions, stop = [], Event()
+    revisions = []
+    stop = Event()
 
     def write():
         while not stop.wait(0.01):

@@ -34,7 +34,8 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 class Operator:
     def __init__(self, server, flags=()):
-        self._server, self._flags = server, flags
+        self._server = server
+        self._flags = flags
 
     def attempt(self, line):
         return ctl(self._server, " ".join([*self._flags, line]))
@@ -136,7 +137,8 @@ def test_invalid_secret_and_each_stage_of_a_replacement_are_problems(tmp_path):
     with machines(tmp_path) as cluster:
         cluster.create()
         first, _, third = cluster.members
-        operator, secret = Operator(first, cluster.tls_flags), Path(cluster.secret)
+        operator = Operator(first, cluster.tls_flags)
+        secret = Path(cluster.secret)
         valid = secret.read_bytes()
         for damage in (lambda: secret.write_bytes(valid[:-100]), secret.unlink):
             damage()
@@ -165,7 +167,8 @@ def test_recovery_from_a_lost_quorum_is_a_problem_until_all_members_have_joined(
         first, *others = cluster.members
         for member in others:
             member.kill()
-        operator, flags = Operator(first, cluster.tls_flags), first.flags
+        operator = Operator(first, cluster.tls_flags)
+        flags = first.flags
         for extra in ({"force-new-cluster": "true"}, {}):
             first.stop()
             first.flags = {**flags, **extra}
@@ -195,7 +198,8 @@ def test_advice_for_a_standby_and_an_interrupted_cutover(tmp_path):
 
             origin, replica = (client.call(DESCRIBE, DescribeRequest()) for client in (source_db, db))
             attempt = Attempt(id=7, source_cluster_id=origin.header.cluster_id, target_id=replica.entry.id)
-            attempt.source_id, attempt.source_version = origin.entry.id, origin.entry.version
+            attempt.source_id = origin.entry.id
+            attempt.source_version = origin.entry.version
             for client, entry, action in ((db, replica.entry, "OPEN"), (source_db, origin.entry, "FREEZE")):
                 client.call(CHANGE, ChangeRequest(action=action, id=entry.id, version=entry.version, attempt=attempt))
             (abort,) = at_source.advice("state", TARGET=standby.address, SOURCE=source.address)

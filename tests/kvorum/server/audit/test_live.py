@@ -68,7 +68,8 @@ def has_key(key):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     directory = tmp_path_factory.mktemp("audit")
-    member_log, proxy_log = directory / "logs" / "member.log", directory / "proxy.log"
+    member_log = directory / "logs" / "member.log"
+    proxy_log = directory / "proxy.log"
     flags = {"bcrypt-cost": "4", "enable-v2": "true", "audit-log-path": str(member_log), "election-timeout": "500"}
     flags["allow-v2-without-auth"] = "true"
     with running_deployment(1, flags=flags | {"front-workers": "2" if FULL else "1"}) as deployment:

@@ -15,7 +15,9 @@ from kvorum.tools.backup.interfaces import StoreUnavailable
 
 class FaultyStore:
     def __init__(self, store, rng, steps):
-        self._store, self._rng, self._steps = store, rng, steps
+        self._store = store
+        self._rng = rng
+        self._steps = steps
 
     def _step(self):
         self._steps -= 1
@@ -40,6 +42,8 @@ class FaultyStore:
 
 
 if __name__ == "__main__":
-    seed, steps, open_store = int(sys.argv.pop(1)), int(sys.argv.pop(1)), backups.open_store
+    seed = int(sys.argv.pop(1))
+    steps = int(sys.argv.pop(1))
+    open_store = backups.open_store
     backups.open_store = lambda url, **options: FaultyStore(open_store(url, **options), random.Random(seed), steps)
     main()

@@ -61,7 +61,8 @@ async def test_full_store_without_an_expired_base_is_reported_and_a_shorter_rete
     follow = await following(world, retention_ms=20_000)
     await write_values(world, 14)
     await follow.stop()
-    world.bucket.capacity_bytes, data = world.bucket.used_bytes, set(world.bucket.names(layout.CHANGES))
+    world.bucket.capacity_bytes = world.bucket.used_bytes
+    data = set(world.bucket.names(layout.CHANGES))
     world.write("a")
     for _ in range(3):  # restarts do not use up the reserve
         follow = await following(world, 12)
@@ -80,7 +81,8 @@ async def test_full_store_without_an_expired_base_is_reported_and_a_shorter_rete
 async def test_backup_continues_prunes_and_exports_whatever_the_store_lists(clusters, tmp_path, limit, listing_s):
     world = BackupWorld(clusters, "a")
     follow = await following(world, retention_ms=10_000)
-    world.bucket.listing_limit, world.bucket.listing_s = limit, listing_s
+    world.bucket.listing_limit = limit
+    world.bucket.listing_s = listing_s
     await load(world, ["a"], 30, per_second=3)
     await follow.stop()
     follow = await following(world, 12, retention_ms=10_000)
@@ -111,9 +113,11 @@ async def bucket_with_manifests(sequences, format_number, floor=0, index_sequenc
 async def test_newest_of_a_year_of_manifests_takes_few_reads_and_survives_the_loss_of_any_other_object():
     floor = 2_500_001 * manifests.FLOOR_STEP
     bucket, objects = await bucket_with_manifests([1, *range(floor, floor + 40)], 2, floor)
-    bucket.listing_s, objects.store.calls = 40, 0
+    bucket.listing_s = 40
+    objects.store.calls = 0
     assert await manifests.newest_sequence(objects) == floor + 39 and objects.store.calls < 70
-    bucket.listing_s, intact = 0, dict(bucket.objects)
+    bucket.listing_s = 0
+    intact = dict(bucket.objects)
     for name in intact.keys() - {layout.manifest_name(floor + 39)}:
         bucket.objects = {other: data for other, data in intact.items() if other != name}
         assert await manifests.newest_sequence(objects) == floor + 39, name
@@ -123,7 +127,8 @@ async def test_newest_of_a_year_of_manifests_takes_few_reads_and_survives_the_lo
 @simulated
 async def test_newest_manifest_of_format_1_is_found_behind_a_short_listing(limit):
     bucket, objects = await bucket_with_manifests([1, *range(5000, 5016)], 1, index_sequence=3000)
-    bucket.delete_markers, bucket.listing_limit = {layout.manifest_name(2 * limit)}, 1
+    bucket.delete_markers = {layout.manifest_name(2 * limit)}
+    bucket.listing_limit = 1
     assert len(bucket.listing(layout.MANIFESTS)) == limit
     assert await manifests.newest_sequence(objects) == 5015
 
@@ -142,7 +147,8 @@ async def test_first_manifest_of_format_1_is_not_taken_for_the_newest_if_all_lis
 async def test_empty_listings_do_not_start_a_new_backup_over_one_of_format_1(clusters):
     world = BackupWorld(clusters, "a")
     world.bucket, _ = await bucket_with_manifests([70, *range(5000, 5016)], 1, index_sequence=3000)
-    world.bucket.listing_limit, before = 0, dict(world.bucket.objects)
+    world.bucket.listing_limit = 0
+    before = dict(world.bucket.objects)
     follow = await following(world)
     with pytest.raises(BackupError, match="cannot show that this location has no backup"):
         follow.task.result()
@@ -163,7 +169,8 @@ async def test_no_message_advises_deleting_the_backup(clusters):
 
 @simulated
 async def test_reader_retries_for_minutes_and_reports_its_progress(clusters):
-    world, log = BackupWorld(clusters, "a"), []
+    world = BackupWorld(clusters, "a")
+    log = []
     await (await following(world)).stop()
     objects = Objects(RetryingStore(Access(world.bucket), log_into(log)), None, offload=inline)
     world.bucket.is_down = True
@@ -198,7 +205,8 @@ async def test_failing_deletes_are_not_taken_for_locks_and_do_not_suspend_the_fe
 async def test_commit_interval_bounds_the_puts_and_the_loss(clusters, tmp_path):
     world = BackupWorld(clusters, "a")
     follow = await following(world, commit_s=2)
-    puts, ages_ms = world.bucket.puts, []
+    puts = world.bucket.puts
+    ages_ms = []
     for _ in range(300):
         world.write("a")
         await asyncio.sleep(0.2)

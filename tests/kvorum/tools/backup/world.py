@@ -76,7 +76,8 @@ class Bucket:
         return sum(map(_blocks_bytes, self.objects.values()))
 
     def listing(self, directory):
-        markers, listed = 0, []
+        markers = 0
+        listed = []
         for name in sorted(one for one in self.delete_markers | self.objects.keys() if one.startswith(f"{directory}/")):
             markers += name not in self.objects
             if markers >= self.listing_limit:
@@ -95,13 +96,16 @@ class Access:
     FAULTS = ("failure", "lost response", "crash")
 
     def __init__(self, bucket, faults=None, crash=None):
-        self._bucket, self._faults, self._crash = bucket, faults or {}, crash
+        self._bucket = bucket
+        self._faults = faults or {}
+        self._crash = crash
         self.calls = 0
         self.has_crashed = False
 
     async def _call(self, action):
         await asyncio.sleep(0.002)
-        fault, self.calls = self._faults.get(self.calls), self.calls + 1
+        fault = self._faults.get(self.calls)
+        self.calls = self.calls + 1
         if self.has_crashed or self._bucket.is_down or fault == "failure":
             raise StoreUnavailable("connection refused")
         result = action()
@@ -251,7 +255,9 @@ class Wire(KeyspaceWire):
     """It reaches whichever cluster is at its endpoint."""
 
     def __init__(self, process, endpoint, keyspace_id=0):
-        self._process, self._world, self._id = process, process.world, keyspace_id
+        self._process = process
+        self._world = process.world
+        self._id = keyspace_id
         self.endpoints = (endpoint,)
 
     @property
@@ -262,7 +268,8 @@ class Wire(KeyspaceWire):
         return Wire(self._process, self.endpoints[0], keyspace_id)
 
     async def watch(self, path, request):
-        scope, wire = self._cluster, KeyspaceWire(self._process, self._cluster)
+        scope = self._cluster
+        wire = KeyspaceWire(self._process, self._cluster)
 
         async def latency():
             await self._latency()

@@ -48,7 +48,8 @@ class StandbyWorld:
         self.random = random.Random(seed)
         self.clusters = clusters
         self.source, self.target, self.third = clusters
-        self.delayed, self.violations = [], set()
+        self.delayed = []
+        self.violations = set()
         self.down = set()
         """Unreachable clusters, and the IDs of copies that fail every call."""
         self.has_load = False
@@ -141,7 +142,8 @@ class StandbyWorld:
     def assert_replicated(self, names):
         assert self.states(self.target) == [(name, "replica") for name in names]
         for name in names:
-            (origin,), (replica,) = self.source.entries(name), self.target.entries(name)
+            (origin,) = self.source.entries(name)
+            (replica,) = self.target.entries(name)
             assert self.revisions(self.target, name) == self.acknowledged[name]
             assert (replica.lineage, replica.epoch, replica.settings) == (origin.lineage, origin.epoch, origin.settings)
             assert replica.progress.verified_ms and not replica.progress.error and self.lag_s(name) < 2

@@ -48,7 +48,8 @@ def test_keyspace_already_moved_to_target_is_not_reported_as_left_behind():
 @simulated
 async def test_cutover_of_one_keyspace_needs_leave_behind_flag_for_a_revocation_that_the_replica_lacks():
     revoked = Settings(revoked_certificates=[{"digest": b"d", "serial_number": "1f"}])
-    source, log = Description(entry=entry(settings=revoked)), []
+    source = Description(entry=entry(settings=revoked))
+    log = []
     checker = LeftoverChecker(None, None, log_into(log), consent=False)
     await checker.check(None, source, source)
     with pytest.raises(ReplicationError, match="--leave-behind"):
@@ -58,7 +59,8 @@ async def test_cutover_of_one_keyspace_needs_leave_behind_flag_for_a_revocation_
 
 def make_cutover(world, *, consent, summary=None, listing=None):
     """`summary` is the v2 summary of a kvorum source, and `listing` the result of its v2 API."""
-    process, describe = Process(world), world.source.Describe
+    process = Process(world)
+    describe = world.source.Describe
 
     async def v2_nodes():
         if isinstance(listing, Exception):
@@ -70,11 +72,9 @@ def make_cutover(world, *, consent, summary=None, listing=None):
         description.MergeFrom(Description(v2=summary))
         return description
 
-    process.source.count_v2_nodes, world.source.Describe, world.source.List = (
-        v2_nodes,
-        describe_with_v2,
-        lambda _: Catalog(),
-    )
+    process.source.count_v2_nodes = v2_nodes
+    world.source.Describe = describe_with_v2
+    world.source.List = lambda _: Catalog()
     sides = (CatalogClient(wire, process.host) for wire in (process.source, process.connect(world.replica)))
     options = CutoverOptions(
         2.0, process.stop_source, leftovers=LeftoverChecker(*sides, log_into(process.log), consent=consent)
@@ -116,7 +116,8 @@ async def test_cutover_reports_v2_users_without_needing_leave_behind_flag(kind, 
 
 @simulated
 async def test_v2_key_written_just_before_the_freeze_aborts_the_cutover():
-    world, summary = quiet_world(Kvorum), V2Summary()
+    world = quiet_world(Kvorum)
+    summary = V2Summary()
     before_freeze(world, lambda: setattr(summary, "nodes", 1))
     with pytest.raises(ReplicationError, match="--leave-behind"):
         await make_cutover(world, consent=False, summary=summary)[1].run()

@@ -48,12 +48,14 @@ class Site:
     """A source with the keyspace "a", a target, and commands that get a signal after STOP_AFTER_S."""
 
     def __init__(self, clusters, runner, monkeypatch, capsys):
-        self._runner, self._capsys = runner, capsys
+        self._runner = runner
+        self._capsys = capsys
         self.world = self.do(lambda: StandbyWorld(clusters, "a"))
         self.deletions = []
         """The ID of each copy whose deletion was requested, with the IDs of the other copies hashed before that."""
         self._hashed = set()
-        self._deliver, self.world.deliver = self.world.deliver, self._record_and_deliver
+        self._deliver = self.world.deliver
+        self.world.deliver = self._record_and_deliver
         process = self.do(lambda: Operator(self.world))
         connections = {"source": process.source.connection, "target": process.target.connection}
         monkeypatch.setattr(context.OperatorContext, "_connect", lambda _, role, _settings: connections[role])
@@ -264,7 +266,8 @@ def test_move_keeps_a_replica_whose_source_is_forced_as_the_move_starts(site, mo
 
 @pytest.mark.parametrize("mode", ["default"])
 def test_follow_keeps_a_new_replica_whose_unlinked_source_was_restored_during_the_import(site, mode, monkeypatch):
-    load, source = Importer.load, site.world.source.machine.default.replica
+    load = Importer.load
+    source = site.world.source.machine.default.replica
 
     async def load_and_restore(*arguments, **options):
         replica = await load(*arguments, **options)
@@ -281,7 +284,8 @@ def test_follow_keeps_a_new_replica_whose_unlinked_source_was_restored_during_th
 @pytest.fixture
 def forced_during_import(site, monkeypatch):
     """The source is promoted by force as the first import ends. The list gets the ID of that import's replica."""
-    load, imported = Importer.load, []
+    load = Importer.load
+    imported = []
 
     async def load_and_force(*arguments, **options):
         replica = await load(*arguments, **options)

@@ -233,7 +233,8 @@ class World:
                 self.deliver(*call)
 
     def _client_writes(self):
-        cluster, draw = self._serving, self.random.random()
+        cluster = self._serving
+        draw = self.random.random()
         if not cluster.writable:
             return
         if draw < 0.7:
@@ -326,7 +327,9 @@ class SimulatedConnection:
     endpoints = ("member",)
 
     def __init__(self, process, cluster):
-        self._process, self._world, self._cluster = process, process.world, cluster
+        self._process = process
+        self._world = process.world
+        self._cluster = cluster
 
     async def _latency(self):
         await asyncio.sleep(self._world.random.uniform(0.001, 0.005))
@@ -334,7 +337,9 @@ class SimulatedConnection:
             raise asyncio.CancelledError
 
     async def call(self, method, request, **_options):
-        process, world, name = self._process, self._world, method.path.rpartition("/")[2]
+        process = self._process
+        world = self._world
+        name = method.path.rpartition("/")[2]
         call = self._cluster, name, method.request.FromString(request.SerializeToString())
         await self._latency()
         fault = process.faults.get(len(process.calls))
@@ -353,7 +358,8 @@ class SimulatedConnection:
         return reply
 
     async def watch(self, _path, request, endpoint=None):
-        cluster, start = self._cluster, request.start_revision
+        cluster = self._cluster
+        start = request.start_revision
         if endpoint is not None:
             if not await self.is_listening(endpoint):
                 raise TransientError("connection refused")

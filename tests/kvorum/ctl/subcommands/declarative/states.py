@@ -68,8 +68,10 @@ def with_keyspaces_of(target, before):
 
 
 def execute(state, step):
-    roles, users = {name: dict(role) for name, role in state.roles.items()}, dict(state.users)
-    keyspaces, default = {keyspace.name: keyspace for keyspace in state.keyspaces}, state.default
+    roles = {name: dict(role) for name, role in state.roles.items()}
+    users = dict(state.users)
+    keyspaces = {keyspace.name: keyspace for keyspace in state.keyspaces}
+    default = state.default
     match step:
         case model.UpdateCluster(settings):
             default = _updated(default, settings)

@@ -100,7 +100,8 @@ def test_problem_in_the_last_line_prevents_every_change(member, command):
 
 def fail_after(patch, steps, error):
     """The step with this number takes effect, and then fails."""
-    execute, numbers = LiveCluster._execute, count(1)
+    execute = LiveCluster._execute
+    numbers = count(1)
 
     async def execute_and_fail(cluster, step):
         await execute(cluster, step)
@@ -113,10 +114,12 @@ def fail_after(patch, steps, error):
 @pytest.mark.slow
 @pytest.mark.rounds
 def test_member_reaches_random_states_despite_interruptions_and_lost_responses(member, command, monkeypatch):
-    rng, state = random.Random(seed()), EMPTY
+    rng = random.Random(seed())
+    state = EMPTY
     for _ in range(rounds(80)):
         state = with_keyspaces_of(random_state(rng), state)
-        line, status = command(export(state), "--prune"), 1
+        line = command(export(state), "--prune")
+        status = 1
         while status:
             error = rng.choice((EtcdError("stopped", Code.ABORTED), Unavailable("lost", Code.UNAVAILABLE)))
             with monkeypatch.context() as patch:
@@ -174,7 +177,8 @@ def test_watch_outlasts_the_replacement_of_its_pattern(tmp_path, command, monkey
     with Site(tmp_path) as site:
         member = site.start_cluster().members[0]
         site.add_agents()
-        proxy, root = site.start_proxy(), site.client(member, site.tls("root"))
+        proxy = site.start_proxy()
+        root = site.client(member, site.tls("root"))
         for server, name, users in (
             (member, "agent-1", "agent-1: {roles: [agent]}"),
             (proxy, "agent-21", "'agent-2*': {pattern: true, roles: [agent]}"),

@@ -88,7 +88,8 @@ def roles_of(state, name):
 
 @pytest.mark.rounds
 def test_no_step_of_an_accepted_prune_gives_a_deleted_name_another_role():
-    rng, accepted = random.Random(seed()), 0
+    rng = random.Random(seed())
+    accepted = 0
     roles = {name: {Scope(name.encode()): "read"} for name in "xyz"}
     for _ in range(rounds(3000, in_make_test=150)):
         users = {name: " ".join(rng.sample("xyz", rng.randint(0, 3))) for name in ("*", "a*", "ab*", "abc*", "abcd")}

@@ -62,7 +62,8 @@ def test_largest_file_that_passes_the_dry_run_is_applied(case, tmp_path, monkeyp
             (tmp_path / "file").write_text(text_of(size))
             return ctl(server, f"{flags} cluster apply -f {tmp_path}/file {options}")
 
-        passed, rejected = 1, limit + 1
+        passed = 1
+        rejected = limit + 1
         result = apply(rejected, "--dry-run")
         assert result.status == 128 and "file, line " in result.errors
         while rejected - passed > 1:

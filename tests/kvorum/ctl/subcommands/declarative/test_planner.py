@@ -31,7 +31,8 @@ def test_apply_interrupted_after_any_step_is_finished_by_the_next_and_keeps_last
     for _ in range(rounds(400, in_make_test=12)):
         state = random_state(rng)
         target = with_keyspaces_of(random_state(rng), state)
-        declaration, lasting = read_declaration(export(target).encode()), granted(state) & granted(target)
+        declaration = read_declaration(export(target).encode())
+        lasting = granted(state) & granted(target)
         for step in steps_of(plan_apply(declaration, state, PRUNE), rng):
             state = execute(state, step)
             assert lasting <= granted(state)
@@ -43,9 +44,11 @@ def test_apply_interrupted_after_any_step_is_finished_by_the_next_and_keeps_last
 
 @pytest.mark.rounds
 def test_apply_without_prune_removes_no_user_role_or_common_name():
-    rng, applied = random.Random(seed()), 0
+    rng = random.Random(seed())
+    applied = 0
     for _ in range(rounds(400, in_make_test=30)):
-        before, text = random_state(rng), export(random_state(rng))
+        before = random_state(rng)
+        text = export(random_state(rng))
         try:
             after = run(plan(text, before), before, rng)
         except InvalidFile as error:

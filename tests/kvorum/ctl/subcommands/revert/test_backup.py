@@ -35,7 +35,8 @@ def contents(db):
 @contextmanager
 def backed_up(kind, directory):
     """A server whose keys were backed up, deleted and compacted. kvorum also has the keyspace alpha."""
-    url, key_file = directory / "backup", directory / "key"
+    url = directory / "backup"
+    key_file = directory / "key"
     key_file.write_text(os.urandom(32).hex())
     key_flag = f"--encryption-key-file={key_file}"
     with start(kind) as server, server.client(timeout=DEADLINE_S) as db:
@@ -164,7 +165,8 @@ def test_new_cluster_with_the_same_id_is_recognized_by_its_history(tmp_path):
 
 
 def test_origin_must_match_in_cluster_and_lineage():
-    before_gap, moved = Timeline(lineage=1, cluster_ids=[10]), Timeline(lineage=1, cluster_ids=[10, 11])
+    before_gap = Timeline(lineage=1, cluster_ids=[10])
+    moved = Timeline(lineage=1, cluster_ids=[10, 11])
     recreated = Timeline(lineage=2, cluster_ids=[12])
     timelines = [before_gap, moved, recreated]
     _check_origin(before_gap, timelines, 1, 11)

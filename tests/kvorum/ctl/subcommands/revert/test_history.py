@@ -52,7 +52,8 @@ def fill(db, count, value="old", prefix="k/"):
 
 def intercept_writes(monkeypatch, handle):
     """`handle(number, send)` replaces each transaction that writes."""
-    send, numbers = AsyncClient.call, iter(range(1, 1000))
+    send = AsyncClient.call
+    numbers = iter(range(1, 1000))
 
     async def call(client, method, request, **options):
         if method.path == methods.TXN and request.compare and request.success:
@@ -77,7 +78,8 @@ def test_differences_are_shown_and_written_in_one_revision_after_confirmation(se
     db.delete(b"k/\xff\n")
     for key, value in (("k/changed", b"\0"), ("k/new", ""), ("k/rewritten", "old"), ("outside", "new")):
         last = db.put(key, value).revision
-    command, damaged = f"revert k/ --prefix --to-revision={revision}", contents(db)
+    command = f"revert k/ --prefix --to-revision={revision}"
+    damaged = contents(db)
     plan = (
         'update "k/changed": "\\x00" -> "old"\n'
         'delete "k/new": ""\n'
@@ -115,7 +117,8 @@ def test_single_key_is_reverted_without_its_prefix_and_reported_as_json(server, 
 @pytest.mark.rounds
 def test_random_history_is_reverted_to_any_revision(server, db):
     keys = [bytes(random.choices(b"\0a/\xff", k=random.randint(1, 3))) for _ in range(40)]
-    leases, states = [0, 0, db.grant_lease(600)], {}
+    leases = [0, 0, db.grant_lease(600)]
+    states = {}
     for _ in range(60):
         if random.random() < 0.1:
             revision = db.delete(prefix=random.choice(keys)[:1]).revision
