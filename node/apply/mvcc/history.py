@@ -25,6 +25,9 @@ HistorySteps = Generator[None, None, tuple[list[Event], int]]
 
 STEP_ROWS: Final = 2048
 
+LOOKUP_ROWS: Final = 4
+"""Looking up a value counts as this many rows of a step."""
+
 CHANGE_BYTES: Final = 300
 """The memory of a change beside its data: a tuple, its objects, and their places in lists."""
 
@@ -99,10 +102,11 @@ def memory_of(changes: list[Change], *, with_prev: bool) -> int:
 class _PreviousValues:
     """Finds the stored row that each change of a slice has replaced. It gets the changes in order."""
 
-    __slots__ = ("_before_revision", "_compacted_revision", "_in_revision", "versions")
+    __slots__ = ("_before_revision", "_compacted_revision", "_in_revision", "lookups", "versions")
 
     def __init__(self, database: Database, from_revision: int, compacted_revision: int) -> None:
         self.versions = PastVersions(database, max(from_revision - 1, 0))
+        self.lookups = 0
         self._compacted_revision = compacted_revision
         # The rows of the keys that this slice has changed. None is a deleted key.
         self._before_revision: dict[bytes, bytes | None] = {}
@@ -121,7 +125,10 @@ class _PreviousValues:
             return self._before_revision[key]
         if put is not None and put[3][0] == POINTER:
             return put[3]
-        return self.versions.stored(key) if put is None or put[3][0] else None
+        if put is not None and not put[3][0]:
+            return None
+        self.lookups += 1
+        return self.versions.stored(key)
 
 
 def read_history(
@@ -141,8 +148,8 @@ def read_history(
 
     Whole revisions only: the slice ends after the one with which it has read `max_rows` rows or found `max_bytes` of
     KeyValues. Previous values are those before the event's transaction; one that is compacted is absent (WE10). Raises
-    Compacted when `from_revision` lies below the compacted revision. Yields every `STEP_ROWS` rows, since one
-    revision may have millions.
+    Compacted when `from_revision` lies below the compacted revision. Yields after `STEP_ROWS` of work, since
+    one revision may have millions of rows.
 
     A revision that exceeds its share of memory is a slice of its own, whose changes are `Oversized`. With
     `want_pointers`, large values may remain pointers: see `load_values`.
@@ -156,21 +163,27 @@ def read_history(
     rows = 0
     size_bytes = revision_at_bytes = 0
     puts: dict[int, LargePut] = {}
-    scan = _open_scan(database, large_puts, from_revision, to_revision, max_rows, puts)
+    has_own_views = max_rows <= STEP_ROWS and large_puts.first_from(from_revision) is not None
+    if has_own_views:  # a slice of one step need not read the known large puts
+        scan = _scan_around(database, large_puts, from_revision, to_revision, puts)
+    else:
+        scan = database.scan(history_lower_bound(from_revision), history_lower_bound(to_revision + 1))
+    yielded_at = 0  # in rows of work
     for row, kv in scan:
         main = main_revision_of(row)
         if main != revision:
             if changes:
                 events.append(_event(revision, changes, compacted_revision))
                 changes = []
-            if rows >= max_rows or size_bytes >= max_bytes:
+            if rows >= max_rows or size_bytes >= max_bytes or (yielded_at and has_own_views):
                 to_revision = revision
                 break
             previous.end_revision()
             revision = main
             revision_at_bytes = size_bytes
         rows += 1
-        if rows % STEP_ROWS == 0:
+        if (work := rows + LOOKUP_ROWS * previous.lookups) >= yielded_at + STEP_ROWS:
+            yielded_at = work
             yield
         put = puts.get(main) if puts else None
         key = key_of(kv) if put is None else put[1]
@@ -191,7 +204,7 @@ def read_history(
             to_revision = revision - 1
             break
     else:
-        if rows >= STEP_ROWS:  # a compaction may have deleted the following rows meanwhile
+        if yielded_at:  # a compaction may have deleted the following rows meanwhile
             to_revision = revision
     if changes:
         events.append(_event(revision, changes, compacted_revision))
@@ -202,15 +215,6 @@ def read_history(
 
 def _event(revision: int, changes: list[Change], compacted_revision: int) -> Event:
     return revision, changes if revision != compacted_revision else _last_change_per_key(changes)
-
-
-def _open_scan(
-    database: Database, large_puts: LargePuts, first: int, last: int, max_rows: int, puts: dict[int, LargePut]
-) -> Iterator[tuple[bytes, bytes]]:
-    """The history rows of [first, last]. A slice of one step need not read the known large puts."""
-    if max_rows <= STEP_ROWS and large_puts.first_from(first):
-        return _scan_around(database, large_puts, first, last, puts)
-    return database.scan(history_lower_bound(first), history_lower_bound(last + 1))
 
 
 def _scan_around(
@@ -246,7 +250,7 @@ def _scan_bounds(
 
 
 def load_values(events: list[Event], view: HistoryView) -> Generator[None]:
-    """Replaces the pointers among the changes with their KeyValues. Yields every `STEP_ROWS` of them."""
+    """Replaces the pointers among the changes with their KeyValues, in steps."""
     yield from _load(events, view, 2)
     yield from load_previous(events, view)
 
@@ -257,18 +261,19 @@ def load_previous(events: list[Event], view: HistoryView) -> Generator[None]:
 
 
 def _load(events: list[Event], view: HistoryView, field: Literal[2, 3]) -> Generator[None]:
-    pointers = [
-        (changes, position, stored)
-        for _, changes in events
-        for position, change in enumerate(changes)
-        if (stored := change[field]) is not None and stored[0] == POINTER
-    ]
-    for number, loaded in enumerate(load_all(map(itemgetter(2), pointers), view)):
-        changes, position, _ = pointers[number]
-        is_delete, key, kv, prev = changes[position]
-        changes[position] = (is_delete, key, loaded, prev) if field == 2 else (is_delete, key, kv, loaded)
-        if number % STEP_ROWS == STEP_ROWS - 1:
-            yield
+    values = ((changes, position, change[field]) for _, changes in events for position, change in enumerate(changes))
+    count = max(1, STEP_ROWS // LOOKUP_ROWS)
+    while True:
+        batch = list(islice(values, count))
+        pointers = [
+            (changes, position, stored) for changes, position, stored in batch if stored and stored[0] == POINTER
+        ]
+        for (changes, position, _), loaded in zip(pointers, load_all(map(itemgetter(2), pointers), view), strict=True):
+            is_delete, key, kv, prev = changes[position]
+            changes[position] = (is_delete, key, loaded, prev) if field == 2 else (is_delete, key, kv, loaded)
+        if len(batch) < count:
+            return
+        yield
 
 
 def _last_change_per_key(changes: list[Change]) -> list[Change]:

@@ -1,12 +1,15 @@
 """Invariant 9: no step measures, covers or frees all changes of a large watched revision."""
 
 from contextlib import closing
+from itertools import pairwise
 
 import pytest
 
 from kvorum.base.runtime.memory import shares
 from kvorum.node.apply import event_feed
 from kvorum.node.apply.mvcc import history, steps, txn
+from kvorum.node.apply.mvcc.database import HistoryView
+from kvorum.node.apply.mvcc.past import PastVersions
 from kvorum.node.links.events import Oversized
 from tests.worst_step import actions
 from tests.worst_step.member import MeasuredMember
@@ -45,3 +48,18 @@ def test_each_call_passes_the_changes_of_one_step(tmp_path, monkeypatch, case):
     assert (len(set(discarded)) > 10) == (case == "is oversized")
     bounds = [(keys["first_key"], keys["last_key"]) for keys in announced]
     assert bounds == ([] if case == "fits" else [(actions.key(0), actions.key(KEYS - 1))])
+
+
+def test_step_of_a_catch_up_looks_up_few_previous_values(tmp_path, monkeypatch):
+    with closing(MeasuredMember(tmp_path)) as member:
+        actions.keys(member, count=KEYS, value_bytes=1100, leased=False, shape=(128,))
+        actions.delete(member, span="all", prev_kv=False, caller="root")
+        monkeypatch.setattr(history, "STEP_ROWS", STEP_ROWS)
+        store = member.tenant.store
+        lookups = []
+        record_sizes(monkeypatch, PastVersions, "stored", lookups, lambda _versions, _key: 1)
+        record_sizes(monkeypatch, HistoryView, "get_many", lookups, lambda _view, rows: len(rows))
+        totals = [sum(lookups) for _ in store.history_steps(store.revision, max_rows=1, max_bytes=1, want_prev=True)]
+    assert sum(lookups) == 2 * KEYS
+    per_step = [after - before for before, after in pairwise([0, *totals, sum(lookups)])]
+    assert max(per_step) <= 2 * STEP_ROWS // history.LOOKUP_ROWS
