@@ -290,6 +290,7 @@ def test_stalled_list_is_complete_or_fails_after_its_files_are_deleted(
         api(rpc.PutRequest(key=b"k%03d" % number, value=Random(number).randbytes(60_000)))
     flush_and_index(member, api)
     expected, files = list_json(member.address), blob_paths(member)
+    requested = referenced(member)[1]  # The index may have named the files that the flush has rewritten.
     with json_response(member.address, "/v3/kv/range", JSON_ALL) as response:
         first = response.read(1000)
         if is_overwritten:
@@ -306,7 +307,7 @@ def test_stalled_list_is_complete_or_fails_after_its_files_are_deleted(
             assert len(failures) == 1 and 'grpc_method="Range"' in failures[0] and not member.log_records("orrupt")
         else:
             is_same = first + response.read() == expected
-            assert is_same and bool(referenced(member)[1]) != has_open_files
+            assert is_same and (referenced(member)[1] > requested) != has_open_files
 
 
 def test_begun_list_of_small_and_large_values_completes_after_compaction_and_defragmentation(member, api):

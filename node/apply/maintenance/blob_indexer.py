@@ -1,4 +1,4 @@
-"""Keeps the index of large values (`mvcc/blob_index.py`) current, once enough reads have needed it."""
+"""Keeps the index of large values (`mvcc/blob_index.py`) current."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class BlobIndexer(BackgroundJob):
     def tick(self, now: float) -> None:
         index = self._database.blob_index
         index.close_files()
-        if not index.has_readers or self._steps is not None:
+        if self._steps is not None:
             return
         usage = self._database.files.blob_usage
         if usage != self._indexed_usage or index.is_stale or index.should_grow:

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from google_crc32c import extend, value
 
+from kvorum.base.runtime.memory import shares
 from kvorum.base.runtime.platforms import if_supported
 from kvorum.node.apply.mvcc.blob_check import FOOTER_BYTES, HEADER, RECORD, unmask
 from kvorum.node.apply.mvcc.rows import HISTORY, MARK_BYTES
@@ -38,9 +39,15 @@ looked up. Otherwise one small list would read a large store from the disk, and 
 STEP_RECORDS: Final = 500
 """Indexed in one step: about a millisecond if the file is in the page cache."""
 
-_MAX_ROW_BYTES: Final = 32
+_RECORD_BYTES: Final = RECORD.size
+_HEAD_BYTES: Final = _RECORD_BYTES + 32  # with the longest history row
+_VALUE_BYTES: Final = 8 + LOCATION.size
 _SUB_BITS: Final = 20
-_MARK: Final = Struct(">QxQ")
+_MAX_SUB: Final = 1 << _SUB_BITS
+_MAX_MAIN: Final = 1 << (63 - _SUB_BITS)
+_unpack_record: Final = RECORD.unpack_from
+_pack_location: Final = LOCATION.pack
+_unpack_mark: Final = Struct(">QxQ").unpack_from
 _unpack_row: Final = Struct(">xQxQ").unpack_from
 _numbers_of: Final = itemgetter(1)
 
@@ -64,10 +71,11 @@ class BlobIndex:
         self._files: dict[str, list[_Run]] = {}
         self._keyspaces: dict[bytes, tuple[list[int], list[_Run]]] = {}  # each run's first number, sorted, and the runs
         self._descriptors: dict[int, int] = {}
+        self._listed_files: set[str] | None = None  # at the last `update`
+        self._size_bytes = 0
         self._unindexed_bytes = 0
         self.looked_up_bytes = 0
         """The size of the values that readers had to look up since files were last indexed. They add to it."""
-        self.has_readers = False
         self.is_stale = False
         """Whether an indexed file was missing since the last `update` began."""
 
@@ -82,7 +90,6 @@ class BlobIndex:
 
     def locate(self, rows: list[bytes], keyspace: bytes = b"") -> list[bytearray | None]:
         """The LOCATION of each history row below the prefix `keyspace`, or None if it is not indexed."""
-        self.has_readers = True
         if keyspace not in self._keyspaces:
             return [None] * len(rows)
         first_numbers, runs = self._keyspaces[keyspace]
@@ -128,41 +135,57 @@ class BlobIndex:
             os.close(self._descriptors.popitem()[1])
 
     def update(self) -> Iterator[None]:
-        """Drops the files that are deleted and, if `should_grow`, indexes the new ones. It works in steps."""
+        """Drops the files that are deleted, and indexes those written since the last call, which are still in the
+        page cache. If `should_grow`, it indexes all others too. It works in steps."""
         self.is_stale = False
         files = set(self._list_files())
         for file in self._files.keys() - files:
             for run in self._files.pop(file):
                 self._remove(run)
             yield
+        written = set() if self._listed_files is None else files - self._listed_files
+        self._listed_files = files
+        for file in sorted(written, reverse=True):
+            if self._size_bytes < max_eager_bytes():
+                yield from self._index(file)
         new_files = files - self._files.keys()
         self._unindexed_bytes = sum(_size_of(self._directory / file) for file in new_files)
         if not self.should_grow:
             return
         for file in sorted(new_files, reverse=True):  # the newest have the most live values
-            runs: list[_Run] = []
-            try:
-                yield from _index_file(self._directory, file, runs)
-            except OSError:
-                runs.clear()  # as in `read`
-            self._files[file] = [run for run in runs if len(run.numbers) >= MIN_RUN_ROWS]
-            for run in self._files[file]:
-                self._add(run)
-            yield
+            yield from self._index(file)
         self._unindexed_bytes = self.looked_up_bytes = 0
+
+    def _index(self, file: str) -> Iterator[None]:
+        runs: list[_Run] = []
+        try:
+            yield from _index_file(self._directory, file, runs)
+        except OSError:
+            runs.clear()  # as in `read`
+        self._files[file] = [run for run in runs if len(run.numbers) >= MIN_RUN_ROWS]
+        for run in self._files[file]:
+            self._add(run)
+        yield
 
     def _add(self, run: _Run) -> None:
         first_numbers, runs = self._keyspaces.setdefault(run.keyspace, ([], []))
         position = bisect_right(first_numbers, run.numbers[0])
         first_numbers.insert(position, run.numbers[0])
         runs.insert(position, run)
+        self._size_bytes += _VALUE_BYTES * len(run.numbers)
 
     def _remove(self, run: _Run) -> None:
         first_numbers, runs = self._keyspaces[run.keyspace]
         position = runs.index(run, bisect_left(first_numbers, run.numbers[0]))
         del first_numbers[position], runs[position]
+        self._size_bytes -= _VALUE_BYTES * len(run.numbers)
         if not runs:
             del self._keyspaces[run.keyspace]
+
+
+def max_eager_bytes() -> int:
+    """The size up to which the index grows without any reader: 300,000 values, unless memory is short."""
+    return shares.block_cache // 4
 
 
 def _size_of(path: Path) -> int:
@@ -182,24 +205,26 @@ def _index_file(directory: Path, file: str, runs: list[_Run]) -> Iterator[None]:
         if os.pread(descriptor, len(HEADER), 0) != HEADER:
             return  # damage, or a format that only RocksDB can read
         offset, end = len(HEADER), min(os.fstat(descriptor).st_size - FOOTER_BYTES, 1 << 32)
-        table, count, number = b"", 0, int(Path(file).stem)
+        number = int(Path(file).stem)
+        table = b""
         while offset < end:
-            head = os.pread(descriptor, RECORD.size + _MAX_ROW_BYTES, offset)
-            if len(head) < RECORD.size:
-                return
-            row_bytes, size_bytes, _, checksum = RECORD.unpack_from(head)
-            value_at = offset + RECORD.size + row_bytes
-            offset = value_at + size_bytes
-            row = head[RECORD.size : RECORD.size + row_bytes]
-            prefix = row[:-MARK_BYTES]
-            if len(row) == row_bytes and prefix.endswith(HISTORY) and offset <= end:
-                main, sub = _MARK.unpack_from(row, -MARK_BYTES)
-                if main and not (main >> (63 - _SUB_BITS) or sub >> _SUB_BITS):
+            for _ in range(STEP_RECORDS):
+                head = os.pread(descriptor, _HEAD_BYTES, offset) if offset < end else b""
+                if len(head) < _RECORD_BYTES:
+                    return
+                row_bytes, size_bytes, _, checksum = _unpack_record(head)
+                value_at = offset + _RECORD_BYTES + row_bytes
+                offset = value_at + size_bytes
+                row = head[_RECORD_BYTES : _RECORD_BYTES + row_bytes]
+                prefix = row[:-MARK_BYTES]
+                if len(row) != row_bytes or offset > end or not prefix.endswith(HISTORY):
+                    continue
+                main, sub = _unpack_mark(row, -MARK_BYTES)
+                if 0 < main < _MAX_MAIN and sub < _MAX_SUB:
                     if prefix != table:
                         table = prefix
                         runs.append(_Run(table.removesuffix(HISTORY), array("Q"), bytearray()))
-                    runs[-1].numbers.append(main << _SUB_BITS | sub)
-                    runs[-1].locations.extend(LOCATION.pack(number, value_at, size_bytes, unmask(checksum), value(row)))
-            count += 1
-            if count % STEP_RECORDS == 0:
-                yield
+                        _, numbers, locations = runs[-1]
+                    numbers.append(main << _SUB_BITS | sub)
+                    locations += _pack_location(number, value_at, size_bytes, unmask(checksum), value(row))
+            yield

@@ -101,7 +101,7 @@ def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(dat
     rows = write(database, range(2, 600))
     database.flush()
     run_indexer(indexer)
-    assert not any(database.blob_index.read(list(rows))), "it has indexed a store that had no reader"
+    assert not any(database.blob_index.read(list(rows))), "it has indexed an earlier file that had no reader"
     database.get_history(list(rows))
     run_indexer(indexer)
     assert all(database.blob_index.read(list(rows)))
@@ -115,7 +115,21 @@ def test_values_survive_the_rewrite_of_their_file_and_the_indexer_follows_it(dat
 
 
 @pytest.mark.slow
-def test_files_are_indexed_only_after_lookups_of_an_eighth_of_their_size(database):
+def test_written_files_are_indexed_without_a_reader_up_to_a_limit(database, monkeypatch):
+    monkeypatch.setattr(blob_index, "max_eager_bytes", lambda: 150 * 28)
+    indexer = BlobIndexer(database, lambda: 0.0)
+    is_indexed = []
+    for first in (2, 200, 400, 600):  # the first file is from before the start
+        rows = write(database, range(first, first + 100))
+        database.flush()
+        run_indexer(indexer)
+        is_indexed.append(database.blob_index.read(list(rows)) == list(rows.values()))
+    assert is_indexed == [False, True, True, False]
+
+
+@pytest.mark.slow
+def test_other_files_are_indexed_only_after_lookups_of_an_eighth_of_their_size(database, monkeypatch):
+    monkeypatch.setattr(blob_index, "max_eager_bytes", lambda: 0)
     indexer = BlobIndexer(database, lambda: 0.0)
     for first in (2, 1000):  # earlier lookups do not count for the second file
         rows = list(write(database, range(first, first + 800)))
