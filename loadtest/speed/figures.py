@@ -50,6 +50,7 @@ TABLES: Final = {
         Figure("update, 64 in flight: p99", "update-64 p99", "ms"),
         Figure("watch catch-up: time", "replay time", "s"),
         Figure("watch catch-up: CPU", "replay CPU", "s"),
+        Figure("the same at a member that was watched: CPU", "replay-watched CPU", "s"),
         Figure("linearizable get, 8 in flight: p50", "get-8 p50", "ms"),
         Figure("linearizable get, 64 in flight: CPU", "get-64 CPU", "s"),
         Figure("two lists at rest: CPU", "list CPU", "s"),

@@ -23,14 +23,17 @@ class Step(NamedTuple):
     shape: str
     in_flight: int
     calls: int
+    watched_member: int | None = None
+    """The position of the member that serves its watch. That member then has the latest events in memory."""
 
 
 STEPS = {
     "create": Step("create", 64, 0),
-    "update-1": Step("update", 1, 2000),
-    "update-8": Step("update", 8, 8000),
-    "update-64": Step("update", 64, 20000),
-    "replay": Step("replay", 1, 20000),
+    "update-1": Step("update", 1, 2000, watched_member=0),
+    "update-8": Step("update", 8, 8000, watched_member=0),
+    "update-64": Step("update", 64, 20000, watched_member=0),
+    "replay-watched": Step("replay", 1, 20000, watched_member=0),
+    "replay": Step("replay", 1, 20000, watched_member=1),
     "get-8": Step("get", 8, 20000),
     "get-64": Step("get", 64, 40000),
     "list": Step("list", 1, 0),
@@ -82,9 +85,11 @@ class ProductionBench(NamedTuple):
         return results
 
     def _step(self, cluster: SecureCluster, step: Step, *, auth: bool) -> Measured:
-        login = {"user": "root" if step.shape == "compact" else USER, "password": PASSWORD} if auth else {}
+        flags = {"user": "root" if step.shape == "compact" else USER, "password": PASSWORD} if auth else {}
+        if step.watched_member is not None:
+            flags["watch-endpoint"] = f"https://{cluster.members[step.watched_member].address}"
         load = GoLoad(cluster.members, cluster.tls, self.keys, self.value_size, self.settle_s)
-        timing, cpu_s = load.measure(step.shape, clients=step.in_flight, total=self._scaled(step.calls), **login)
+        timing, cpu_s = load.measure(step.shape, clients=step.in_flight, total=self._scaled(step.calls), **flags)
         measured = dict(zip(("time", "p50", "p99", "max"), timing, strict=True)) | {"CPU": sum(cpu_s.values())}
         if cluster.kind is Kind.KVORUM:
             measured |= {f"CPU of {role}": seconds for role, seconds in cpu_s.items()}
@@ -110,9 +115,9 @@ def _print_comparison(step: str, by_kind: Mapping[Kind, Measured]) -> None:
         + (f"={kvorum[name] / value:.2f}" if value else "")
         for name, value in etcd.items()
     ]
-    print(f"  {step:10}", "  ".join(cells), file=sys.stderr)
+    print(f"  {step:14}", "  ".join(cells), file=sys.stderr)
     shares = {name.removeprefix("CPU of "): kvorum[name] / kvorum["CPU"] for name in kvorum if name not in etcd}
     if shares:
         print(
-            " " * 12, ", ".join(f"{role} {part:.0%}" for role, part in shares.items() if part >= 0.01), file=sys.stderr
+            " " * 16, ", ".join(f"{role} {part:.0%}" for role, part in shares.items() if part >= 0.01), file=sys.stderr
         )

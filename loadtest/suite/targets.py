@@ -94,6 +94,7 @@ _PRODUCTION: Final[tuple[tuple[str, str, Bounds], ...]] = (
     ("update-64 time", "s", NO_BOUNDS),
     ("update-64 CPU", "s", (0.45, 0.33)),
     ("update-64 p99", "ms", (1.1, 0.7)),
+    ("replay-watched CPU", "s", NO_BOUNDS),
     ("replay time", "s", (1.0, 0.5)),
     ("replay CPU", "s", (0.7, 0.3)),
     ("get-8 p50", "ms", (0.8, 0.5)),

@@ -30,6 +30,7 @@ const prefix = "/registry/pods/"
 
 var (
 	endpoints = flag.String("endpoints", "127.0.0.1:2379", "comma-separated")
+	watchAt   = flag.String("watch-endpoint", "", "the member that serves the watch of updates or of a catch-up (default: any)")
 	cacert    = flag.String("cacert", "", "CA bundle")
 	cert      = flag.String("cert", "", "client certificate")
 	certKey   = flag.String("key", "", "private key of the client certificate")
@@ -49,6 +50,7 @@ var (
 	resumed   time.Time
 	ctx       context.Context
 	db        *v3.Client
+	watcher   *v3.Client
 	noise     = make([]byte, 16<<20)
 	revisions []int64
 )
@@ -114,7 +116,7 @@ func followWith(from int64, count int, isValid func(*v3.Event) bool) {
 	// etcd starts a watch before it records the prev_kv option, so on a busy machine the first events may lack the
 	// previous value. Once an event has it, all later ones must.
 	mayLackPrevious := *isEtcd
-	for reply := range db.Watch(v3.WithRequireLeader(ctx), prefix, v3.WithPrefix(), v3.WithPrevKV(), v3.WithRev(from)) {
+	for reply := range watcher.Watch(v3.WithRequireLeader(ctx), prefix, v3.WithPrefix(), v3.WithPrevKV(), v3.WithRev(from)) {
 		for _, event := range must(reply.Events, reply.Err()) {
 			check(event.Kv.ModRevision == from, "revision of an event")
 			check(isValid(event), "values of an event")
@@ -242,6 +244,11 @@ func main() {
 		logIn()
 	}
 	db, revisions = connect(*endpoints), make([]int64, *keys)
+	watcher = db
+	if *watchAt != "" {
+		watcher = connect(*watchAt)
+		must(watcher.Get(ctx, prefix)) // the handshake is not part of the load
+	}
 	load()
 	os.Exit(0) // before cancel closes the open watches, which would count as a failure
 }
