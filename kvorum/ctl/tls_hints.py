@@ -60,6 +60,13 @@ def tls_hint(error: str, prefix: str = "", flags: Sequence[str] = ("cacert", "ce
     return f"If the member uses TLS, {scheme}pass {ca}, and for mTLS also {identity}."
 
 
+def warn_of_registered_certificates() -> None:
+    """Diagnoses the certificates of all the command's clusters. Each warning appears once."""
+    for _, tls in _clusters.values():
+        if tls is not None:
+            warn_of_certificate(tls.ca, tls.certificate, tls.key)
+
+
 @cache  # a command may create several clients
 def warn_of_certificate(ca: str, certificate: str, key: str) -> None:
     from kvorum.base.wire.tls.causes import CLIENT  # they load ssl

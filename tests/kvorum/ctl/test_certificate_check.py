@@ -1,13 +1,18 @@
 """`kvorumctl certificate check`, and the warnings of a member and a command with a certificate that fails it."""
 
 import json
+import re
+import sys
 from types import SimpleNamespace
 
 import pytest
 
 from kvorum import TLS
 from kvorum.base.wire.tls.checks import UNUSABLE_CERTIFICATE
+from kvorum.ctl.tls_hints import warn_of_certificate
 from kvorum.tools.scrape import http_context, read_metrics
+from kvorum.tools.short_process import RARELY_USED
+from tests.commands import TIMEOUTS, run
 from tests.identities.site import Site
 from tests.kvorum.base.wire.tls.matrix import cases
 from tests.kvorum.ctl.in_process import ctl
@@ -57,12 +62,33 @@ def test_member_starts_with_a_warning_and_both_sides_explain_the_rejection(tmp_p
     flags = dict(flag[2:].split("=") for flag in f"{SERVER} {PEER}".format(*files).split())
     with Site(tmp_path) as site:
         (member,) = site.start_cluster(flags=flags).members
-        result = ctl(member, CLIENT.format(*files) + " --dial-timeout=10ms --command-timeout=10ms get a")
-        assert result.status and "Warning: kvorum's servers reject" in result.errors
+        for command in ("get a", "put a b", "del a", "compaction 1", "member list"):
+            warn_of_certificate.cache_clear()
+            result = ctl(member, f"{CLIENT.format(*files)} --dial-timeout=10ms --command-timeout=10ms {command}")
+            assert result.status and result.errors.count("Warning: kvorum's servers reject") == 1, command
         with pytest.raises(OSError):
             read_metrics(member.address, http_context(TLS(files[2], *files[:2])), DEADLINE_S)
         wait_for(lambda: "certificate purpose (reissue" in member.log_path.read_text())
         assert member.log_path.read_text().count(UNUSABLE_CERTIFICATE) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.live
+@pytest.mark.real_exec
+def test_get_with_valid_certificates_imports_no_diagnosis(tmp_path):
+    with Site(tmp_path) as site:
+        (member,) = site.start_cluster().members
+        tls = site.issue("root")
+        flags = [
+            f"--endpoints=https://{member.address}",
+            f"--cacert={tls.ca}",
+            f"--cert={tls.certificate}",
+            f"--key={tls.key}",
+        ]
+        command = [sys.executable, "-v", "-m", "kvorum.ctl.command", *flags, *TIMEOUTS, "get", "a"]
+        loaded = set(re.findall(r"^import '([\w.]+)'", run(command).stderr, re.MULTILINE))
+    assert "kvorum.base.wire.tls.contexts" in loaded
+    assert not loaded & {*RARELY_USED, "json", "encodings.idna", "kvorum.base.wire.tls.causes"}
 
 
 def test_variables_of_another_cluster_are_ignored(tmp_path, monkeypatch):

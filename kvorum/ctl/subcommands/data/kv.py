@@ -109,7 +109,7 @@ def delete_request(flags: ParsedFlags) -> DeleteRangeRequest:
 
 
 def get(invocation: Invocation) -> None:
-    session = Session(invocation)
+    session = Session(invocation, is_short=True)
     flags = invocation.flags
     request = range_request(flags)
     session.check_format()
@@ -141,7 +141,7 @@ def _get_streamed(session: Session, request: RangeRequest) -> None:
 
 
 def put(invocation: Invocation) -> None:
-    session = Session(invocation)
+    session = Session(invocation, is_short=True)
     reply = session.call(put_request(invocation.flags, lambda: _read_stdin_value(session)))
     session.show(reply, lambda: simple_put(reply, session.style), fields=lambda: fields_put(reply, session.style))
 
@@ -153,7 +153,7 @@ def _read_stdin_value(session: Session) -> bytes:
 
 
 def delete(invocation: Invocation) -> None:
-    session = Session(invocation)
+    session = Session(invocation, is_short=True)
     request = delete_request(invocation.flags)
     warn_about_range_delete(invocation.flags)
     reply = session.call(request)
@@ -182,6 +182,6 @@ def compaction(invocation: Invocation) -> None:
         revision = parse_int64(text, 10)
     except ValueError as error:
         raise CommandFailed(str(error)) from None
-    session = Session(invocation)
+    session = Session(invocation, is_short=True)
     session.call(CompactionRequest(revision=revision, physical=invocation.flags["physical"]))
     session.write(f"compacted revision {revision}\n")
