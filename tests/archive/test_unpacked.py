@@ -1,6 +1,8 @@
 """The built archive, without the tests' packages, on a host whose Python settings would break it."""
 
 import os
+import re
+import shutil
 import subprocess
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -15,6 +17,9 @@ from tests.waiting import DEADLINE_S, wait_for
 
 ARCHIVE = os.environ.get("KVORUM_TEST_ARCHIVE")
 
+BEFORE_THE_BUNDLE = {"__future__", "_py_warnings", "importlib", "kvorum_bundle", "warnings"}
+BEFORE_THE_BUNDLE |= {"encodings", "encodings.aliases", "encodings.utf_8"}
+
 pytestmark = [pytest.mark.live, pytest.mark.smoke, pytest.mark.skipif(not ARCHIVE, reason="run by `make test-dist`")]
 
 
@@ -26,6 +31,14 @@ def serving(command, host):
         finally:
             process.terminate()
             process.wait(DEADLINE_S)
+
+
+def modules_outside_the_bundle(root, *arguments, **options):
+    """Returns the modules that a command loads from bytecode files."""
+    command = [root / "python/bin/python", "-IBv", root / "python/libexec/kvorumctl", "", "", "", "", *TIMEOUTS]
+    log = run([*command, *arguments], **options).stderr
+    assert "import 'kvorum.ctl.session' # <kvorum_bundle." in log
+    return set(re.findall(r"^import '([\w.]+)' # <\S+(?:SourceFileLoader|importer._Loader)", log, re.MULTILINE))
 
 
 def test_member_and_its_children_ignore_the_hosts_python_and_a_removed_link(root, host, tmp_path):
@@ -41,6 +54,7 @@ def test_member_and_its_children_ignore_the_hosts_python_and_a_removed_link(root
         with serving([link / "bin/kvorum", *flags], host):
             host["env"] |= {f"KVORUMCTL_{name}": value for name, value in client.items()}
             wait_for(lambda: subprocess.run([*ctl, "cluster", "init"], **host).returncode == 0)
+            assert modules_outside_the_bundle(root, "get", "a", **host) <= BEFORE_THE_BUNDLE
             link.unlink()
             variables = run([*ctl, "lock", "name", "/usr/bin/env"], **host).stdout.splitlines()
             assert {f"{name}={value}" for name, value in host["env"].items()} <= set(variables)
@@ -52,6 +66,15 @@ def test_bytecode_is_valid_with_other_modification_times(root):
     log = run([root / "python/bin/python", "-IBvc", "import kvorum.node.__main__, obstore, rocksdict"]).stderr
     loaded = [line for line in log.splitlines() if line.startswith("# code object from")]
     assert loaded and all(line.endswith(".pyc'") for line in loaded)
+
+
+def test_patched_source_takes_the_place_of_the_bundle(root, tmp_path):
+    copy = shutil.copytree(root, tmp_path / "copy", symlinks=True, copy_function=os.link)
+    (source,) = copy.glob("python/lib/*/site-packages/kvorum/ctl/commands.py")
+    patched = source.read_text().replace("Enable authentication.", "Enable AUTHENTICATION.")
+    source.unlink()
+    source.write_text(patched)
+    assert "Enable AUTHENTICATION." in run([copy / "bin/kvorumctl", "auth", "--help"]).stdout
 
 
 def test_missing_extra_is_reported_with_the_archives_wheel(root, host):
