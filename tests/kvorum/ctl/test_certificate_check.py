@@ -88,7 +88,8 @@ def test_get_with_valid_certificates_imports_no_diagnosis(tmp_path):
         command = [sys.executable, "-v", "-m", "kvorum.ctl.command", *flags, *TIMEOUTS, "get", "a"]
         loaded = set(re.findall(r"^import '([\w.]+)'", run(command).stderr, re.MULTILINE))
     assert "kvorum.base.wire.tls.contexts" in loaded
-    assert not loaded & {*RARELY_USED, "json", "encodings.idna", "kvorum.base.wire.tls.causes"}
+    unused = {*RARELY_USED, "json", "encodings.idna", "kvorum.base.wire.tls.causes"} - {"re"}  # it parses the timeouts
+    assert loaded & unused == set()
 
 
 def test_variables_of_another_cluster_are_ignored(tmp_path, monkeypatch):
