@@ -23,9 +23,9 @@ from loadtest.generators import go_load
 from loadtest.harness import source_trees
 from loadtest.harness.launcher import Kind
 from loadtest.overload.comparison import BASELINE, LIMITS_MIB, find_harm, fits
-from loadtest.overload.loads import ARRIVALS, LOADS, Load, mix
+from loadtest.overload.loads import ARRIVALS, CROWDS, LOADS, Load, mix
 from loadtest.overload.ordinary import ORDINARY, draw
-from loadtest.overload.run import Result, Settings, run_arrivals, run_load
+from loadtest.overload.run import Result, Settings, run_arrivals, run_crowd, run_load
 
 
 def describe(result: Result, *, is_verbose: bool) -> Iterator[str]:
@@ -55,7 +55,7 @@ def report(label: str, result: Result, args: argparse.Namespace) -> Result:
 
 
 def strain(name: str, load: Load | None, args: argparse.Namespace, tree: Path | None) -> bool:
-    """Runs a heavy load, or without one the arrivals with this name. Returns whether kvorum has passed."""
+    """Runs a heavy load, or without one the arrivals or the crowd with this name. Returns whether kvorum has passed."""
     has_passed = True
     for kind, target in product(
         [args.kind] if args.kind else Kind, [args.target] if args.target else ("member", "proxy")
@@ -63,7 +63,15 @@ def strain(name: str, load: Load | None, args: argparse.Namespace, tree: Path | 
         settings = Settings(kind, target == "proxy", sync_delay_s=args.sync_delay_ms / 1000, tree=tree)
         if kind is Kind.KVORUM and args.commit != BASELINE:
             settings = settings._replace(member_mib=args.member_mib, proxy_mib=args.proxy_mib)
-        if load is None:
+        if name in CROWDS:
+            if not settings.through_proxy:
+                continue
+            run = functools.partial(run_crowd, CROWDS[name], settings)
+        elif load is None:
+            if kind is Kind.KVORUM and settings.through_proxy:
+                settings = settings._replace(tenant=args.tenant)
+            elif kind is Kind.KVORUM:
+                settings = settings._replace(has_front_core=args.front_core)
             rounds = max(1, round(4 * args.size))
             run = functools.partial(run_arrivals, ARRIVALS[name], settings, 10 * args.size, rounds)
         elif load.applies_to(is_kvorum=kind is Kind.KVORUM, through_proxy=settings.through_proxy):
@@ -109,7 +117,7 @@ def compare(load: Load, args: argparse.Namespace, trees: Mapping[str, Path]) -> 
 
 def main() -> int:
     parser = options.new_parser("overload", __doc__)
-    groups = {"heavy": [*LOADS, "mixes", *ARRIVALS], "ordinary": [*ORDINARY, "seeds"]}
+    groups = {"heavy": [*LOADS, "mixes", *ARRIVALS, *CROWDS], "ordinary": [*ORDINARY, "seeds"]}
     text = "; ".join(f"{group}, or some of {', '.join(names)}" for group, names in groups.items())
     parser.add_argument("loads", nargs="*", metavar="LOAD", help=f"{text} (default all)")
     parser.add_argument("--commit", default="", help="run the servers of this commit (default this checkout)")
@@ -128,6 +136,10 @@ def main() -> int:
     parser.add_argument("--size", type=options.positive_float, default=1.0, help=text)
     text = "the server that gets the load (default each for a heavy load; an ordinary one has its own)"
     parser.add_argument("--target", choices=("member", "proxy"), help=text)
+    text = "the arrivals through kvorum's proxy come from a tenant of this kind"
+    parser.add_argument("--tenant", choices=("keyspace", "prefix"), help=text)
+    text = "for the arrivals at a kvorum member: its front does not share a CPU with the other servers"
+    parser.add_argument("--front-core", action="store_true", help=text)
     parser.add_argument("--verbose", action="store_true", help="print the memory of each process")
     options.add_kind(parser, None)
     options.add_etcd(parser, "the etcd to compare heavy loads with")
@@ -137,7 +149,7 @@ def main() -> int:
         parser.error(f"unknown loads: {', '.join(sorted(unknown))}")
     heavy: dict[str, Load | None] = {name: load for name, load in LOADS.items() if name in selected}
     heavy |= {f"mix {seed}": mix(seed) for seed in range(args.seed, args.seed + args.mixes) if "mixes" in selected}
-    heavy |= {name: None for name in ARRIVALS if name in selected}
+    heavy |= {name: None for name in (*ARRIVALS, *CROWDS) if name in selected}
     ordinary = {name: load for name, load in ORDINARY.items() if name in selected}
     ordinary |= {f"seed {seed}": draw(seed) for seed in range(args.seed, args.seed + args.seeds) if "seeds" in selected}
     args.commit = BASELINE if args.commit.startswith(BASELINE) else args.commit

@@ -39,6 +39,8 @@ class Load(NamedTuple):
     has_quorum: bool = True
     tenants: int = 0
     """The number of keyspaces: one for each part or, if there is only one part, for each client."""
+    has_prefix_tenants: bool = False
+    """The tenants get prefixes instead of keyspaces."""
     delays_quiet_client: bool = False
     """One request stops the quiet client's keyspace, for a time that depends on the machine's speed. That client then
     has a long timeout, and an ordinary load compares its wait with the baseline's."""
@@ -118,5 +120,13 @@ ARRIVALS: Final = {
     "put-rate": Part("arrivals", 16, {"call": "put", "in-flight": 16}, 0, 3000),
     "list-rate": Part("arrivals", 16, {"call": "list", "in-flight": 2}, 100, 2600),
     "lock-rate": Part("arrivals", 16, {"call": "lock", "in-flight": 16}, 0, 0),
+    "mutex-rate": Part("arrivals", 16, {"call": "mutex", "in-flight": 16}, 0, 0),
 }
 """Calls that arrive at three times the peak rate, however many are open."""
+
+CROWD_CLIENTS: Final = 40_000
+CROWDS: Final = {
+    f"crowd-{connections}": Part("crowd", connections, {"in-flight": CROWD_CLIENTS // connections}, 10, 100)
+    for connections in (40, 400, 2000)
+}
+"""Clients that share these connections to a proxy with half a core. Each retries one list every second."""

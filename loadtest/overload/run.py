@@ -37,6 +37,7 @@ DELAYED_QUIET_TIMEOUT_S: Final = 300
 
 ARRIVAL_FLAGS: Final = {"timeout": "1s"}
 MAX_RECOVERY_S: Final = 5
+CROWD_S: Final = 60
 ELECTION: Final = "there was an election"
 ELECTION_STALL_S: Final = 2
 """A leader that stalls for longer is replaced."""
@@ -57,6 +58,10 @@ class Settings(NamedTuple):
     sync_delay_s: float = 0.0
     tree: Path | None = None
     """The servers' source, if it is not this checkout."""
+    tenant: str | None = None
+    """For arrivals through the proxy: whether the client is a "keyspace" or a "prefix" tenant."""
+    has_front_core: bool = False
+    """For arrivals at a member: its front runs on the generator's CPUs, and so starts more than the rest can finish."""
 
     @property
     def limits(self) -> dict[str, int | None]:
@@ -177,9 +182,13 @@ def run_arrivals(part: Part, settings: Settings, seconds: float, rounds: int = 1
         go_load.build("overload")
         os.sched_setaffinity(0, cpus[: max(1, len(cpus) // 2)])
         flags = {**part.flags, **ARRIVAL_FLAGS, "duration": f"{seconds}s", "rounds": rounds}
-        load = Load("", (part._replace(flags=flags),))
+        load = Load("", (part._replace(flags=flags),), tenants=int(bool(settings.tenant)))
+        load = load._replace(has_prefix_tenants=settings.tenant == "prefix")
         cluster, target = _start_servers(stack, load, settings)
         os.sched_setaffinity(0, cpus[len(cpus) // 2 :])
+        if settings.has_front_core:
+            fronts = [pid for pid in processes.tree(target.pid) if processes.role_of(pid).startswith("front")]
+            _pin(fronts, cpus[len(cpus) // 2 :])
         generator = _prepare(stack, cluster, target, load, 0)
         with _sampling(result, cluster.running, [target] if settings.through_proxy else [], settings):
             generator.start()
@@ -195,6 +204,37 @@ def run_arrivals(part: Part, settings: Settings, seconds: float, rounds: int = 1
     return result
 
 
+def run_crowd(part: Part, settings: Settings) -> Result:
+    """The proxy shares one CPU with a busy loop. The members and the generator have the others."""
+    result = Result()
+    cpus = sorted(os.sched_getaffinity(0))
+    load = Load("", (part._replace(flags={**part.flags, **ARRIVAL_FLAGS, "duration": f"{CROWD_S}s"}),))
+    with contextlib.ExitStack() as stack:
+        stack.callback(os.sched_setaffinity, 0, cpus)
+        os.sched_setaffinity(0, cpus[1:] or cpus)
+        cluster, proxy = _start_servers(stack, load, settings)
+        _pin(processes.tree(proxy.pid), cpus[:1])
+        generator = _prepare(stack, cluster, proxy, load, 0)
+        busy_loop = stack.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
+        stack.callback(busy_loop.kill)
+        _pin([busy_loop.pid], cpus[:1])
+        with _sampling(result, cluster.running, [proxy], settings):
+            generator.start()
+            numbers, errors = generator.finish()
+    result.seconds.append(numbers.pop("seconds"))
+    result.numbers.update(numbers)
+    result.errors.update(errors)
+    if errors:
+        result.violations.append(f"the crowd was not done after {CROWD_S} s")
+    return result
+
+
+def _pin(pids: Sequence[int], cpus: Sequence[int]) -> None:
+    """Moves the main threads of these processes."""
+    for pid in pids:
+        os.sched_setaffinity(pid, cpus)
+
+
 def _start_servers(stack: contextlib.ExitStack, load: Load, settings: Settings) -> tuple[SecureCluster, Server]:
     """Returns the cluster, and the server that gets the load."""
     limits = {tier: {} if mib is None else {"memory-limit": f"{mib}MiB"} for tier, mib in settings.limits.items()}
@@ -206,13 +246,15 @@ def _start_servers(stack: contextlib.ExitStack, load: Load, settings: Settings) 
         if load.leader is not None:
             with Client(cluster.addresses, tls=cluster.tls, timeout=30) as client:
                 client.move_leader(client.status(cluster.addresses[load.leader]).member_id)
-        if load.tenants or load.has_passwords:
+        if (load.tenants and not load.has_prefix_tenants) or load.has_passwords:
             cluster.enable_auth({})
         if not settings.through_proxy:
             return cluster, cluster.members[0]
         # The errors of a stall depend on the member that the proxy uses, which it would choose at random.
         flags = limits["proxy"] | ({} if load.has_quorum and not load.stall_s else {"endpoints": cluster.addresses[0]})
-        if load.tenants:
+        if load.has_prefix_tenants:
+            flags |= {"namespaces-file": str(_create_prefix_tenants(cluster, load.tenants + 1))}
+        elif load.tenants:
             deployment = Deployment([cluster])
             deployment.issue_certificates(create_keyspaces(deployment, 0, range(load.tenants + 1), identified=True))
             deployment.write_file([])
@@ -220,6 +262,16 @@ def _start_servers(stack: contextlib.ExitStack, load: Load, settings: Settings) 
         proxy = stack.enter_context(cluster.proxy(flags))
     stack.callback(lambda: proxy.kill() if proxy.running else None)
     return cluster, proxy
+
+
+def _create_prefix_tenants(cluster: SecureCluster, count: int) -> Path:
+    """Issues their certificates, and returns the proxy's namespaces file."""
+    names = [f"t{number}" for number in range(count)]
+    deployment = Deployment([cluster])
+    deployment.issue_certificates(names)
+    tenants = [{"name": name, "namespace": f"/{name}/", "common_names": [name]} for name in names]
+    deployment.file.write_text(json.dumps({"tenants": tenants}))
+    return deployment.file
 
 
 def _access(cluster: SecureCluster, server: Server, load: Load, tenant: object) -> Flags:
@@ -234,6 +286,8 @@ def _prepare(
     stack: contextlib.ExitStack, cluster: SecureCluster, target: Server, load: Load, number: int, relay: str = ""
 ) -> _Generator:
     part, tenant = load.parts[number], number if len(load.parts) > 1 else "%d"
+    if part.load == "arrivals":  # all of its connections belong to one tenant
+        tenant = 0
     data = {"prefix": f"/load{number}/", "keys": part.keys, "size": part.value_bytes}
     if part.keys:
         access = _access(cluster, target if load.tenants else cluster.members[0], load, tenant)

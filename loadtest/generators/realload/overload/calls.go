@@ -14,7 +14,9 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	v3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/client/v3/concurrency"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
@@ -138,8 +140,32 @@ func quiet() {
 	}
 }
 
+// repeatedMutex returns an attempt with concurrency.Mutex, which locks by a transaction and unlocks by a deletion.
+func repeatedMutex(all []*v3.Client) func(int) error {
+	sessions := make([]*concurrency.Session, len(all))
+	for i, client := range all {
+		sessions[i] = must(concurrency.NewSession(client))
+	}
+	return func(i int) error {
+		session := sessions[i%len(all)]
+		mutex := concurrency.NewMutex(session, fmt.Sprint(*prefix, i))
+		ctx, cancel := context.WithTimeout(context.Background(), *timeout)
+		defer cancel()
+		err := mutex.Lock(ctx)
+		if errors.Is(err, rpctypes.ErrTooManyRequests) {
+			return err
+		}
+		// This is Unlock, which does nothing after a timeout, although the attempt may have got the lock.
+		_, unlockErr := session.Client().Delete(context.Background(), mutex.Key())
+		return errors.Join(err, unlockErr)
+	}
+}
+
 // repeatedCall returns one call of the kind -call.
 func repeatedCall(all []*v3.Client) func(int) error {
+	if *call == "mutex" {
+		return repeatedMutex(all)
+	}
 	method, requests := "/etcdserverpb.KV/Put", make([][]byte, 1000)
 	for i := range requests {
 		switch *call {

@@ -40,7 +40,7 @@ var (
 	timeout  = flag.Duration("timeout", 20*time.Second, "deadline of a call")
 	readRate = flag.Float64("read-rate", 0, "bytes per second that a client reads; 0: unlimited")
 	asJSON   = flag.Bool("json", false, "list through the JSON gateway")
-	call     = flag.String("call", "put", "put, list or lock; for the load `ordinary` also newest, watch or reconnect; see also the load `single`")
+	call     = flag.String("call", "put", "put, list or lock; for the load `arrivals` also mutex; for `ordinary` also newest, watch or reconnect; see also the load `single`")
 	rounds   = flag.Int("rounds", 1, "for the load `arrivals`: how often the peak and the overload are measured")
 	user     = flag.String("user", "", "NAME:PASSWORD")
 	stdin    = bufio.NewScanner(os.Stdin)
@@ -58,7 +58,7 @@ var (
 var startedAt time.Time
 
 var loads = map[string]func(){
-	"fill": fill, "puts": puts, "quiet": quiet, "arrivals": arrivals,
+	"fill": fill, "puts": puts, "quiet": quiet, "arrivals": arrivals, "crowd": crowd,
 	"lists": lists, "delete": deleteWatched, "stalled": stalledWatchers, "stopped": stoppedWatchers, "ordinary": ordinary,
 	"single": single,
 }
