@@ -28,6 +28,7 @@ from kvorum.errors import NOT_ACTIVE_MESSAGES, ApiError, Code, Status
 from kvorum.pb.election_pb2 import CampaignRequest
 from kvorum.pb.lock_pb2 import LockRequest
 from kvorum.proxy.callers.resolver import Caller, Callers
+from kvorum.proxy.forward.lock_limits import LockLimits, OnEnd
 from kvorum.proxy.namespaces.response_filter import AdmissionPending, ResponseFilter
 from kvorum.proxy.tenants.tenants import REASSIGNED
 from kvorum.proxy.tenants.tokens import NOT_CHECKED
@@ -127,6 +128,7 @@ class Relays:
 
     def __init__(self, upstream: Transport, callers: Callers, budget: ReplyBudget | None = None) -> None:
         """RangeStream calls wait for `budget`."""
+        self.lock_limits = LockLimits(time.monotonic)
         self.budget = budget
         self.upstream = upstream
         self.callers = callers
@@ -164,6 +166,7 @@ class Relay:
         self._cancelled = False
         self._replied = False
         self._call: ClientStream | None = None
+        self._on_attempt_end: OnEnd | None = None
 
     def on_message(self, message: bytes) -> None:
         if self._message is not None:
@@ -175,6 +178,9 @@ class Relay:
     def _admit(self, message: bytes) -> None:
         try:
             self._caller = self._relays.callers.resolve_or_wait(self.stream.peer, self._head)
+            if not self._start_attempt(self._caller):
+                self.end(reject(Reason.MISSED_DEADLINES))
+                return
             self._message, self._response_filter = self._caller.admit(self.path, message)
         except ApiError as error:
             self.end(error.status)
@@ -187,6 +193,18 @@ class Relay:
                 self._open_upstream()
             elif not self._budget.add_waiter(self._caller.budget_client(self.stream), self.stream, self._start):
                 self.end(reject(Reason.CALL_LIMIT))
+
+    def _start_attempt(self, caller: Caller) -> bool:
+        """Returns False if the call is a lock attempt that must be rejected. It counts each only once."""
+        if self.path not in (LOCK, CAMPAIGN) or self._head.timeout_s is None or self._on_attempt_end is not None:
+            return True
+        self._on_attempt_end = self._relays.lock_limits.try_start(caller.tenant, self._head.timeout_s)
+        return self._on_attempt_end is not None
+
+    def _end_attempt(self, code: int, text: str) -> None:
+        if self._on_attempt_end is not None:
+            self._on_attempt_end(code, text)
+            self._on_attempt_end = None
 
     def _start(self) -> bool:
         """A stream lasts as long as its client likes, so it reserves bytes instead of holding a slot."""
@@ -260,11 +278,13 @@ class Relay:
             self.end(status)
 
     def end(self, status: Status) -> None:
+        self._end_attempt(*status)
         self.cancel()
         self.stream.end(*status)
 
     def cancel(self) -> None:
         self._cancelled = True
+        self._end_attempt(Code.CANCELLED, "")
         self._relays.open.discard(self)
         if self._caller is not None and self._caller.tenant is not None:
             self._caller.tenant.streams.pop(self, None)

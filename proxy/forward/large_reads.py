@@ -8,6 +8,7 @@ stream window at a time.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Hashable
 from functools import partial
 from itertools import chain
@@ -18,6 +19,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol.methods import DELETE_RANGE, TXN
+from kvorum.base.protocol.request_kinds import is_lock_txn
 from kvorum.base.runtime.memory import shares
 from kvorum.base.upstream.interfaces import Call, SentCall, Transport
 from kvorum.base.wire.admission.rejections import Reason, reject
@@ -32,6 +34,7 @@ from kvorum.errors import Code, Status
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy.callers.resolver import Caller, Callers
 from kvorum.proxy.forward import calls
+from kvorum.proxy.forward.lock_limits import LockLimits
 from kvorum.proxy.forward.pieces import FilteredPieces, Forwarder
 from kvorum.proxy.namespaces.kv import is_deeply_nested
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
@@ -65,6 +68,7 @@ class LargeReads:
         self.non_holding: NonHoldingUpstream | None = None
         self.budget = budget
         self._callers = callers
+        self._lock_limits = LockLimits(time.monotonic)
 
     def unary(self) -> dict[str, UnaryHandler]:
         return {
@@ -82,6 +86,12 @@ class LargeReads:
         request: bytes,
         response_filter: ResponseFilter | None,
     ) -> None:
+        if read_type is _Txn and head.timeout_s is not None and is_lock_txn(request):
+            on_end = self._lock_limits.try_start(caller.tenant, head.timeout_s)
+            if on_end is None:
+                calls.respond_filtered(call, response_filter, *reject(Reason.MISSED_DEADLINES), b"")
+                return
+            call.observe().on_end.append(on_end)
         read = read_type(self, call, head, caller, request, response_filter)
         if read_type is _Txn:
             read.cancel_if_abandoned()

@@ -9,18 +9,21 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import defaultdict
 from collections.abc import Callable
+from math import frexp
 from typing import Final
 
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
-from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT
+from kvorum.base.protocol.methods import AUTHENTICATE, HEALTH_CHECK, IDEMPOTENT, TXN
 from kvorum.base.protocol.ranges import HEALTH_GETS
-from kvorum.base.protocol.request_kinds import is_probe, is_read_only_txn, is_release
+from kvorum.base.protocol.request_kinds import is_lock_txn, is_probe, is_read_only_txn, is_release
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.interfaces import CLIENT_DENIED, is_denied
 from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, PendingCall, Upstream
 from kvorum.base.wire.admission.call_window import CallWindow
 from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.shedding import AttemptShedder
 from kvorum.base.wire.admission.wait_queue import ReadWaitQueue
 from kvorum.base.wire.grpc.calls import (
     CANCELLED_TEXT,
@@ -67,6 +70,7 @@ class UpstreamShare:
         self._writes = CallWindow(WINDOW_CALLS, WINDOW_BYTES)
         self._urgent = CallWindow(WINDOW_CALLS, WINDOW_BYTES)
         self._windows = (self._reads, self._writes, self._urgent)
+        self._shedders = defaultdict[int, AttemptShedder](AttemptShedder)
         self.on_rejected = on_rejected
         self._loop = asyncio.get_running_loop()
         self._time = TimeShare(slices)
@@ -87,6 +91,9 @@ class UpstreamShare:
                 call.finish(Code.CANCELLED, CANCELLED_TEXT, b"")
             elif is_denied(metadata):
                 call.finish(*CLIENT_DENIED, b"")
+            elif error is None and self._is_shed(path, message, timeout_s, queued_at):
+                self.on_rejected()
+                call.finish(*reject(Reason.MISSED_DEADLINES), b"")
             elif error is None and (remaining_s is None or remaining_s > 0):
                 call.send(path, message, metadata, remaining_s)
             else:
@@ -101,6 +108,13 @@ class UpstreamShare:
             self._is_sweeping = True
             self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
         return call
+
+    def _is_shed(self, path: str, message: bytes, timeout_s: float | None, queued_at: float) -> bool:
+        """Whether a call is a lock attempt that has waited for too long. The member cannot see this backlog."""
+        if timeout_s is None or not (path.endswith(TXN) and is_lock_txn(message)):
+            return False
+        now = time.monotonic()
+        return not self._shedders[frexp(timeout_s)[1]].admits(timeout_s, now - queued_at, now)
 
     def _window_for(self, path: str, message: bytes) -> CallWindow:
         if path.endswith(_URGENT) or (message in _PROBE_REQUESTS and is_probe(_method_of(path), message)):

@@ -9,6 +9,7 @@ from kvorum.base.protocol.released_names import MAX_RELEASED
 from kvorum.base.runtime import memory
 from kvorum.base.tenancy import tenant_settings
 from kvorum.base.upstream import upstream
+from kvorum.base.wire.admission import pacer
 from kvorum.base.wire.admission.accounts import Ledger
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.transport import acceptor, linger
@@ -25,7 +26,7 @@ from kvorum.node.front.services import snapshots
 from kvorum.node.front.v2 import forms, watches
 from kvorum.node.links import references, v2
 from kvorum.proxy.cache import lists
-from kvorum.proxy.forward import upstream_share
+from kvorum.proxy.forward import lock_limits, upstream_share
 from kvorum.proxy.server import process
 from kvorum.proxy.settings import namespaces_file
 from kvorum.server import bodies
@@ -92,6 +93,8 @@ LIMITS = {
     "proxy: clusters": namespaces_file.MAX_CLUSTERS,
     "proxy: namespace of a tenant": namespaces_file.MAX_NAMESPACE_BYTES,
     "proxy: response of a shared list": lists.MAX_RESPONSE_BYTES,
+    "proxy: open lock attempts of a tenant, per worker, at the lowest": lock_limits.MIN_ATTEMPTS,
+    "keyspace: lock attempts that are writing their keys, per front, at the lowest": pacer.MIN_WRITES,
     "proxy: retry timeout": upstream.RETRY_TIMEOUT_S,
     "v2: key": limits.MAX_PATH_BYTES,
     "v2: depth of a key": v2.MAX_DEPTH,

@@ -1,4 +1,4 @@
-"""Recognizes the kinds of request that a server admits differently: reads, releases and health probes.
+"""Recognizes the kinds of request that a server admits differently: reads, lock attempts, releases and health probes.
 
 A release ends a session or frees a lock. A server never sheds it, because the lock would stay held.
 """
@@ -9,12 +9,15 @@ from google.protobuf.message import DecodeError
 
 from kvorum.base.protocol.methods import ALARM, DELETE_RANGE, LEASE_REVOKE, RANGE, RESIGN, STATUS, TXN, UNLOCK
 from kvorum.base.protocol.ranges import HEALTH_GETS
-from kvorum.pb.rpc_pb2 import DeleteRangeRequest, TxnRequest
+from kvorum.pb.rpc_pb2 import Compare, DeleteRangeRequest, TxnRequest
 
 MAY_RELEASE: Final = frozenset((LEASE_REVOKE, UNLOCK, RESIGN, DELETE_RANGE, TXN))
 """The Go client's mutex and election use the last two."""
 
 MAX_RELEASE_BYTES: Final = 16 << 10
+
+_CREATE_TARGET: Final = Compare(target=Compare.CREATE).SerializeToString()
+"""The first field of a lock's comparison. It follows the comparison's tag and a length of one or two bytes."""
 
 
 def is_probe(method: str, request: bytes) -> bool:
@@ -38,6 +41,20 @@ def is_release(method: str, request: bytes) -> bool:
         return method != DELETE_RANGE or not DeleteRangeRequest.FromString(request).range_end
     except DecodeError:
         return False  # its handler rejects it
+
+
+def is_lock_txn(request: bytes) -> bool:
+    """Whether a transaction joins the queue of a lock or election, as those of Go's `concurrency` package do: it
+    creates a key with a lease, unless that exists. Its first bytes rule out most others without parsing."""
+    if _CREATE_TARGET not in request[2:5] or len(request) > MAX_RELEASE_BYTES:
+        return False
+    try:
+        txn = TxnRequest.FromString(request)
+    except DecodeError:
+        return False  # its handler rejects it
+    if len(txn.compare) != 1 or txn.compare[0].create_revision or not txn.success:
+        return False
+    return bool(txn.success[0].request_put.lease)
 
 
 def is_read_only(request: TxnRequest) -> bool:

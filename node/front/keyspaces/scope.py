@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.time_slices import TimeSlices
-from kvorum.base.wire.admission.pacer import LockPacer
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.peer import NO_PEER, Peer
 from kvorum.errors import Status
@@ -19,6 +18,7 @@ from kvorum.node.front.dispatch.notices import Access
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Member, set_revoked_names
 from kvorum.node.front.runtime import FrontRuntime
+from kvorum.node.front.services.lock_attempts import LockAttempts
 from kvorum.node.front.services.locks import LockService
 from kvorum.node.front.services.snapshots import SnapshotService
 from kvorum.node.front.services.streams import OpenStream
@@ -102,12 +102,12 @@ class Scope:
 
     @cached_property
     def locks(self) -> LockService:
-        return LockService(
-            self.member,
-            self.watches,
-            self.shared.random_lease_id,
-            LockPacer(self.shared.runtime.call_soon, self.shared.runtime.now),
-        )
+        return LockService(self.member, self.watches, self.shared.random_lease_id, self.lock_attempts)
+
+    @cached_property
+    def lock_attempts(self) -> LockAttempts:
+        runtime = self.shared.runtime
+        return LockAttempts(self.member, runtime.call_soon, runtime.call_later, runtime.now)
 
     def set_access(self, access: Access) -> None:
         self.member.calls.auth_enabled = access.auth_enabled or self.is_operator

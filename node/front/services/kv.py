@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.protocol.request_kinds import is_read_only
+from kvorum.base.protocol.request_kinds import is_lock_txn, is_read_only
 from kvorum.base.protocol.usage import MAX_DEPTH, MAX_SEPARATOR_BYTES
 from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.wire.call import ServerCall
@@ -25,6 +25,7 @@ from kvorum.node.front.member import (
     resolve_user,
     with_admission,
 )
+from kvorum.node.front.services.lock_attempts import LockAttempts
 from kvorum.node.front.services.streams import StreamedCall
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, Op
@@ -163,9 +164,20 @@ def handlers(member: Member) -> dict[str, Handler]:
     }
 
 
-def unary_handlers(member: Member) -> dict[str, UnaryHandler]:
-    wrapped = {path: with_admission(member, handler) for path, handler in handlers(member).items()}
-    wrapped[methods.RANGE] = with_admission(member, handlers(member)[methods.RANGE], learner_serves=is_serializable)
+def unary_handlers(member: Member, lock_attempts: Callable[[], LockAttempts]) -> dict[str, UnaryHandler]:
+    """`lock_attempts` is a function, because most keyspaces never need that object."""
+    by_path = handlers(member)
+    send_txn = by_path[methods.TXN]
+
+    def txn(call: ServerCall, caller: Caller, message: bytes) -> None:
+        if is_lock_txn(message):
+            lock_attempts().start_txn(send_txn, call, caller, message)
+        else:
+            send_txn(call, caller, message)
+
+    wrapped = {path: with_admission(member, handler) for path, handler in by_path.items()}
+    wrapped[methods.RANGE] = with_admission(member, by_path[methods.RANGE], learner_serves=is_serializable)
+    wrapped[methods.TXN] = with_admission(member, txn)
     return wrapped
 
 

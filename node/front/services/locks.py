@@ -16,11 +16,8 @@ from kvorum import errors
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.base.wire.admission.accounts import CALLS, Account, Charge
-from kvorum.base.wire.admission.pacer import LockPacer
-from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.server_calls import UnaryCall
 from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.client.recipes import protocol
@@ -37,6 +34,7 @@ from kvorum.node.front.member import (
     with_admission,
 )
 from kvorum.node.front.services import kv, lease
+from kvorum.node.front.services.lock_attempts import RECIPE_BYTES, LockAttempts, timeout_of
 from kvorum.node.front.services.streams import StreamedCall
 from kvorum.node.front.watch.service import WatchService
 from kvorum.node.front.watch.stream import WatchStream
@@ -57,9 +55,6 @@ from kvorum.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-
-RECIPE_BYTES: Final = 8 << 10
-"""The memory of a running recipe, with its request in flight."""
 
 ATTEMPTS: Final = (methods.LOCK, methods.CAMPAIGN)
 
@@ -116,6 +111,7 @@ class RecipeRun:
         self._charge = Charge(account, CALLS, RECIPE_BYTES)
         self.audit: Any = None
         """Set if its call is audited."""
+        self.on_first_request: Callable[[ServerCall], None] | None = None
         self._caller = caller
         self._recipe = recipe
         self._listener = listener
@@ -199,6 +195,9 @@ class RecipeRun:
             step, message = CallbackCall(self._on_response, self._on_error), operation.SerializeToString()
             if self.audit is not None:
                 self.audit.audit_step(step, path, message)
+            if self.on_first_request is not None:
+                self.on_first_request(step)
+                self.on_first_request = None
             self._locks.handlers[path](step, caller, message)
         elif self._is_aborted:
             self._advance(None, ApiError(errors.CANCELED))
@@ -327,50 +326,30 @@ class LockService:
     """The Lock and Election services. `random_lease_id` returns 63 random bits for a lease ID."""
 
     def __init__(
-        self, member: Member, watches: WatchService, random_lease_id: Callable[[], int], pacer: LockPacer
+        self, member: Member, watches: WatchService, random_lease_id: Callable[[], int], attempts: LockAttempts
     ) -> None:
-        self._pacer = pacer
+        self._attempts = attempts
         self.member = member
         self.watches = watches
         self.handlers: Mapping[str, Handler] = {**kv.handlers(member), **lease.handlers(member, random_lease_id)}
 
     def unary_handlers(self) -> dict[str, UnaryHandler]:
-        return {
-            path: with_admission(self.member, partial(self._pace, path in ATTEMPTS, self._recipe_handler(*recipe)))
-            for path, recipe in RECIPES.items()
-        }
+        return {path: with_admission(self.member, self._handler(path)) for path in RECIPES}
 
-    def _pace(self, is_attempt: bool, handler: Handler, call: ServerCall, caller: Caller, message: bytes) -> None:
-        # Among several keyspaces, their time shares pace the transactions, and must be charged for all work.
-        if not is_attempt or self.member.time_share is not None:
-            handler(call, caller, message)
-            return
-        # Without this, a whole burst would be admitted before the first of its recipes is charged.
-        reservation = Charge(call.account, CALLS, RECIPE_BYTES)
-        timeout_s, queued_at = call.head.timeout_s if isinstance(call, UnaryCall) else None, self._pacer.now()
+    def _handler(self, path: str) -> Handler:
+        request_type, recipe = RECIPES[path]
+        is_attempt = path in ATTEMPTS
 
-        def start() -> bool:
-            reservation.resize(0)
-            is_shed = timeout_s and not self._pacer.admits(timeout_s, queued_at, is_abandoned=call.is_closed)
-            if call.is_closed:
-                call.fail(*errors.CANCELED)
-            elif is_shed:
-                call.fail(*reject(Reason.MISSED_DEADLINES))
-            else:
-                handler(call, caller, message)
-                return True
-            return False
-
-        self._pacer.run(start)
-
-    def _recipe_handler(self, request_type: Any, recipe: Callable[[Any], Recipe]) -> Handler:
         def handle(call: ServerCall, caller: Caller, _message: bytes, request: Message) -> None:
             run = RecipeRun(self, caller, recipe(request), UnaryResponder(call), call.account)
             run.audit = call.hooks and call.hooks.audit
+            if is_attempt:
+                run.on_first_request = partial(self._attempts.begin_write, timeout_of(call))
             call.on_abandon(run.abort)
             run.start()
 
-        return kv.parsing(request_type, handle)
+        handler = kv.parsing(request_type, handle)
+        return partial(self._attempts.start_recipe, handler) if is_attempt else handler
 
     def observe(self, stream: ReplyStream, head: CallHeaders) -> ObserveStream | None:
         caller = admit_stream(self.member, stream, head)

@@ -41,7 +41,7 @@ def _snapshot_opener(scope: Scope) -> Callable[..., Any]:
 
 
 _UNARY: Final[dict[tuple[str, ...], Callable[[Scope], Mapping[str, Callable[..., Any]]]]] = {
-    ("KV", "Storage"): lambda scope: kv.unary_handlers(scope.member),
+    ("KV", "Storage"): lambda scope: kv.unary_handlers(scope.member, lambda: scope.lock_attempts),
     ("Lease",): lambda scope: lease.unary_handlers(scope.member, scope.shared.random_lease_id),
     ("Cluster",): lambda scope: {methods.MEMBER_LIST: cluster.member_list_handler(scope.member)},
     ("Maintenance",): lambda scope: maintenance.unary_handlers(scope.member, scope.shared.states),

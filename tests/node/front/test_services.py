@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from kvorum import errors
@@ -23,6 +25,7 @@ from kvorum.node.front.member import (
 )
 from kvorum.node.front.services import health, kv, lease, maintenance
 from kvorum.node.front.services.lease import MAX_PENDING_KEEP_ALIVES, KeepAliveStream
+from kvorum.node.front.services.lock_attempts import LockAttempts
 from kvorum.node.links.requests import DEFERRABLE, LINEARIZABLE, READ, RECORD, STREAM_CREDIT, Op, iter_batches
 from kvorum.node.links.state import StateQueries
 from kvorum.pb.health_pb2 import HealthCheckRequest
@@ -54,7 +57,7 @@ class Front:
         self.health = health.Health()
         states = StateQueries(lambda *_: None, lambda *_: None)
         self.unary: dict[str, UnaryHandler] = {
-            **kv.unary_handlers(self.member),
+            **kv.unary_handlers(self.member, lambda: LockAttempts(self.member, Mock(), Mock(), float)),
             **lease.unary_handlers(self.member, iter((0, 0, 77)).__next__),
             **maintenance.unary_handlers(self.member, states),
             **health.unary_handlers(self.health),

@@ -9,6 +9,7 @@ from kvorum import errors
 from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.protocol.ranges import LINEARIZABLE_PROBE
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
+from kvorum.client.recipes import protocol
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import RangeRequest, TxnRequest
 from kvorum.proxy.forward import upstream_share
@@ -116,5 +117,21 @@ def test_stream_pauses_after_a_slice_until_its_turn(run):
         assert log == [b"1", b"2", "pause"]
         world.soon.pop()()
         assert log[3:] == ["resume"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "is_lock", "is_sent"), [(0.4, True, True), (0.6, True, False), (0.6, False, True)]
+)
+def test_lock_attempt_that_has_waited_for_half_of_its_timeout_is_rejected(run, waited_s, is_lock, is_sent):
+    txn = next(protocol.lock(b"name", 1)) if is_lock else TxnRequest(success=[{"request_put": {"key": b"k"}}])
+
+    async def scenario(world):
+        world.start(b"first")
+        world.start(txn.SerializeToString(), 1, methods.TXN)
+        world.time = waited_s
+        world.sent[b"first"][0](0, "", b"")
+        assert (len(world.sent), len(world.rejections)) == (1 + is_sent, not is_sent)
 
     run(scenario)

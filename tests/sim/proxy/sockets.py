@@ -6,6 +6,7 @@ import asyncio
 import errno
 import socket
 import struct
+from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from select import EPOLLERR, EPOLLIN, EPOLLOUT
@@ -181,6 +182,9 @@ class _Socket:
     def _dispatch(self) -> None:
         if events := self._ready_events():
             self._transport.on_events(events)
+            stale = self._transport._transports.stale
+            if stale:  # it has no other connection to wait for
+                stale.popitem()[0].catch_up()
         self._is_polling = False
         self._poll()
 
@@ -191,6 +195,7 @@ class _OneTransport(Transports):
         self.pool = pool or MemoryPool(self.loop.call_later, self.loop.time, is_limited=False)
         self.read_buffer, self.read_limits = _READ_BUFFER, ReadLimits()
         self.open, self.eventual_bytes = set(), 0
+        self.stale = OrderedDict()
         self._is_closing = False
 
 

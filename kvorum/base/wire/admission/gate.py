@@ -1,13 +1,15 @@
 """The admission decisions for one gRPC connection, which only parses and sends, and consults its gate."""
 
 from collections import defaultdict
+from collections.abc import Set
 from math import frexp, inf
 from typing import Final
 
-from kvorum.base.protocol.request_kinds import is_release
+from kvorum.base.protocol.methods import CAMPAIGN, LOCK, RANGE, TXN
+from kvorum.base.protocol.request_kinds import is_lock_txn, is_release
 from kvorum.base.wire.admission.accounts import CALL_BYTES, REJECT, SMALL_BYTES, WAIT, Account
 from kvorum.base.wire.admission.rejections import Reason
-from kvorum.base.wire.admission.shedding import MIN_CALLS, InputDelay, Shedder
+from kvorum.base.wire.admission.shedding import MIN_CALLS, AttemptShedder, InputDelay, Shedder
 from kvorum.base.wire.routes import Route, StreamRoute
 
 MAX_EXCESS_CALLS: Final = 100
@@ -16,16 +18,34 @@ MAX_EXCESS_CALLS: Final = 100
 FLOOD_PART: Final = 0.1
 """A paused connection is read now and then. If its further calls take this part of the pool, they are a flood."""
 
+_NO_STREAMS: Final = frozenset[int]()
+
 
 class Gate:
-    __slots__ = ("_calls_at_bound", "_shedders", "account", "input", "memory_grant_bytes", "streams", "unchecked_calls")
+    __slots__ = (
+        "_attempt_shedders",
+        "_calls_at_bound",
+        "_shedders",
+        "account",
+        "cancelled",
+        "dropped_reads",
+        "input",
+        "memory_grant_bytes",
+        "streams",
+        "unchecked_calls",
+    )
 
     def __init__(self, account: Account) -> None:
         self.account = account
         self.input: InputDelay | None = None
         """None until the connection has had many open calls."""
+        self.cancelled: Set[int] = _NO_STREAMS
+        """The streams that are reset further on in the input that the connection is parsing."""
+        self.dropped_reads = 0
+        """The ranges that were shed or cancelled since the last read of the socket."""
         self._shedders: dict[int, Shedder] | None = None
         """By the order of magnitude of the timeout, so that impatient calls do not cost the others their time."""
+        self._attempt_shedders: dict[int, AttemptShedder] | None = None
         self.unchecked_calls: float = MIN_CALLS
         """With fewer open calls, a unary call needs `check_call` only if memory is short."""
         self.memory_grant_bytes = 0
@@ -35,22 +55,51 @@ class Gate:
         self._calls_at_bound = inf
         """The fewest calls that the connection has had open since its account stopped fitting."""
 
+    @property
+    def is_stale(self) -> bool:
+        """Whether the last read of the socket has shown many clients that give up on their ranges, and will retry."""
+        return self.dropped_reads >= MIN_CALLS
+
     def on_read(self, has_backlog: bool, now: float) -> bool:
         """Records a read of the socket. Returns whether the connection must send a PING to measure its delay."""
         if self.input is None:
             return False
+        self.cancelled = _NO_STREAMS
+        self.dropped_reads = 0
         self.unchecked_calls = 0 if has_backlog else inf
         return self.input.on_read(has_backlog, now)
 
+    def on_queued_input(self, queued_s: float) -> None:
+        """The next part of the last read has waited this long for its tenant's time."""
+        if self.input is not None:
+            self.input.queued_s = queued_s
+            self.unchecked_calls = 0
+
+    def set_cancelled(self, streams: Set[int]) -> None:
+        """Call it after `on_read`."""
+        self.cancelled = streams
+        if streams:
+            self.unchecked_calls = 0
+
     def check_call(
-        self, route: Route, account: Account, timeout_s: float | None, request: bytes | None, calls: int, now: float
+        self,
+        route: Route,
+        account: Account,
+        timeout_s: float | None,
+        request: bytes | None,
+        calls: int,
+        now: float,
+        stream_id: int = 0,
     ) -> Reason | None:
         """Returns the reason to reject a call, or None. `calls` is the number of the connection's open calls. Without
         its `request`, a call that may be a release passes, and must be checked again."""
         if self.input is None and calls >= MIN_CALLS:
             self.input = InputDelay()
             self.unchecked_calls = inf
-        is_shed = timeout_s is not None and route.is_sheddable and self._is_shed(timeout_s, now)
+        is_shed = False
+        if timeout_s is not None and route.is_sheddable:
+            is_shed = stream_id in self.cancelled or self._is_shed(route, timeout_s, request, now)
+            self.dropped_reads += is_shed and route.rpc == RANGE
         if isinstance(route, StreamRoute):
             return Reason.MISSED_DEADLINES if is_shed else self._check_stream(route, account)
         if request is not None and len(request) > SMALL_BYTES:  # it already has its memory
@@ -68,9 +117,12 @@ class Gate:
         is_flood = (calls - self._calls_at_bound) * CALL_BYTES > FLOOD_PART * account.ledger.max_bytes
         return None if account.fits_session(is_flood=is_flood) else Reason.SESSION_MEMORY
 
-    def _is_shed(self, timeout_s: float, now: float) -> bool:
+    def _is_shed(self, route: Route, timeout_s: float, request: bytes | None, now: float) -> bool:
         if self.input is None or not (delay_s := self.input.delay_s(now)):
             return False
+        if route.rpc in (LOCK, CAMPAIGN) or (route.rpc == TXN and request is not None and is_lock_txn(request)):
+            self._attempt_shedders = self._attempt_shedders or defaultdict(AttemptShedder)
+            return not self._attempt_shedders[frexp(timeout_s)[1]].admits(timeout_s, delay_s, now)
         self._shedders = self._shedders or defaultdict(Shedder)
         return not self._shedders[frexp(timeout_s)[1]].admits(timeout_s, delay_s, now)
 

@@ -15,14 +15,29 @@ MIN_CALLS: Final = 16
 MAX_DELAY: Final = 0.25
 """The part of its timeout for which a call may have waited during an overload. The rest remains for its execution."""
 
+RELAPSE_DELAY: Final = 0.7
+"""Soon after shedding has ended, a delay of this part of a timeout shows that the overload goes on."""
+
 EXPIRED_SHARE: Final = 0.1
 """Of the calls in an overloaded period."""
 
-OVERLOADED_PERIODS: Final = 4
-"""A period is half a timeout. The calls that one burst or pause has made late expire within fewer."""
+PERIOD: Final = 1 / 8
+OVERLOADED_PERIODS: Final = 2
+"""A period is this part of a timeout. The few calls that a short burst or pause has made late fall into fewer."""
 
+MAX_GAP: Final = 1 / 2
+"""In timeouts. After a period that is followed by no call for this long, the overload has not lasted."""
+
+MEMORY: Final = 2.0
+"""In timeouts. An overload that returns so soon after shedding has ended is the same: the delay had to grow again."""
+
+FIRST_SHEDDING: Final = 2.0
 MAX_SHEDDING: Final = 10.0
 """In timeouts."""
+
+FIRST_ATTEMPT_DELAY: Final = 1 / 2
+MAX_ATTEMPT_DELAY: Final = 1 / 8
+"""The part of its timeout for which a lock attempt may have waited: at first, and during an overload."""
 
 BACKLOG_READ_BYTES: Final = 4 << 10
 """A server is not keeping up with a connection if it reads this much at once, and still leaves input unread."""
@@ -38,8 +53,8 @@ class Shedder:
 
     A call that has expired before the server has read it is rejected, which costs its client nothing. If calls keep
     expiring, the server would start each of the others just before its deadline. It then also rejects those with a
-    long delay, so it always has enough to stay busy. It stops after half as long as the overload has lasted, and waits
-    for new evidence, because immediate retries would otherwise sustain the shedding.
+    long delay, so it always has enough to stay busy. It stops after half as long as the overload has lasted, because
+    immediate retries would otherwise sustain the shedding. It begins again before calls expire, at RELAPSE_DELAY.
     """
 
     expired: int = 0
@@ -54,16 +69,47 @@ class Shedder:
             self._end_period(timeout_s, now)
         self._calls += 1
         self.expired += delay_s >= timeout_s
+        if delay_s >= RELAPSE_DELAY * timeout_s and 0 <= now - self._sheds_until < MEMORY * timeout_s:
+            self._start_shedding(timeout_s, now)
         return delay_s < (MAX_DELAY * timeout_s if now < self._sheds_until else timeout_s)
 
+    def _start_shedding(self, timeout_s: float, now: float) -> None:
+        self._sheds_until = now + min(MAX_SHEDDING * timeout_s, max(timeout_s, (now - self._overloaded_since) / 2))
+
     def _end_period(self, timeout_s: float, now: float) -> None:
-        if self.expired > EXPIRED_SHARE * self._calls and now < self._period_end + timeout_s / 2:
+        if self.expired > EXPIRED_SHARE * self._calls and now < self._period_end + MAX_GAP * timeout_s:
             self._overloaded_periods += 1
             if self._overloaded_periods >= OVERLOADED_PERIODS:
-                self._sheds_until = now + min(MAX_SHEDDING * timeout_s, (now - self._overloaded_since) / 2)
-        elif now > self._sheds_until + OVERLOADED_PERIODS * timeout_s / 2:  # the delay needs time to grow again
+                self._start_shedding(timeout_s, now)
+        elif now > self._sheds_until + MEMORY * timeout_s:
             self._overloaded_periods, self._overloaded_since = 0, now
-        self._period_end, self._calls, self.expired = now + timeout_s / 2, 0, 0
+        self._period_end = now + PERIOD * timeout_s
+        self._calls = self.expired = 0
+
+
+@dataclass(slots=True)
+class AttemptShedder:
+    """Decides for lock attempts with similar timeouts.
+
+    It cannot wait until attempts expire. A client follows each of those with a release, and those releases alone can
+    keep a server overloaded. Shedding lasts until nothing has been rejected for a timeout. Immediate retries would
+    sustain it, so it also ends after FIRST_SHEDDING, or after twice as long each time that the overload returns.
+    """
+
+    _max_shedding: float = FIRST_SHEDDING
+    _sheds_since: float = -inf
+    _sheds_until: float = -inf
+
+    def admits(self, timeout_s: float, delay_s: float, now: float) -> bool:
+        is_shedding = now < self._sheds_until
+        if delay_s < (MAX_ATTEMPT_DELAY if is_shedding else FIRST_ATTEMPT_DELAY) * timeout_s:
+            return True
+        if not is_shedding:
+            has_returned = now - self._sheds_until < MEMORY * timeout_s
+            self._max_shedding = min(MAX_SHEDDING, 2 * self._max_shedding) if has_returned else FIRST_SHEDDING
+            self._sheds_since = now
+        self._sheds_until = min(now + timeout_s, self._sheds_since + self._max_shedding * timeout_s)
+        return False
 
 
 class InputDelay:
@@ -74,16 +120,19 @@ class InputDelay:
     rejections would not shorten a delay that the network causes.
     """
 
-    __slots__ = ("_backlog_since", "_pings")
+    __slots__ = ("_backlog_since", "_pings", "queued_s")
 
     def __init__(self) -> None:
         self._pings: deque[float] = deque()
         """The times of the PINGs that the client has not acknowledged."""
         self._backlog_since = inf
+        self.queued_s = 0.0
+        """How long the input has waited for its tenant's time since it was read."""
 
     def on_read(self, has_backlog: bool, now: float) -> bool:
         """Returns whether the connection must send DELAY_PING. A backlog is input that remains unread."""
         self._backlog_since = min(self._backlog_since, now) if has_backlog else inf
+        self.queued_s = 0.0
         pings = self._pings
         if not has_backlog or (pings and (len(pings) == MAX_PINGS or now - pings[-1] < PING_INTERVAL_S)):
             return False
@@ -95,4 +144,6 @@ class InputDelay:
             self._pings.popleft()
 
     def delay_s(self, now: float) -> float:
-        return max(0.0, now - max(self._pings[0], self._backlog_since)) if self._pings else 0.0
+        if not self._pings:
+            return self.queued_s
+        return max(self.queued_s, now - max(self._pings[0], self._backlog_since))

@@ -5,6 +5,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, Final
 
+from kvorum.base.protocol.methods import RANGE
 from kvorum.base.protocol.request_kinds import is_probe
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.admission.accounts import (
@@ -265,6 +266,10 @@ class ServerConnection(Connection):
         if self.gate.on_read(has_backlog, now):
             self.send_control(frames.ping(DELAY_PING, ack=False))
 
+    def look_ahead(self, data: bytes) -> None:
+        """Finds the calls whose clients cancel them within this read, so that `receive` does not start them."""
+        self.gate.set_cancelled(frames.reset_streams(self._unparsed + data))
+
     def tick(self, now: float) -> None:
         """Checks timeouts; called about once a second, but see `quiet_until`."""
         if self._bodies.has_discarded:
@@ -334,6 +339,7 @@ class ServerConnection(Connection):
         min_age_s = 1.0
         if stream.slot:
             timeout_s = stream.head.timeout_s
+            self.gate.dropped_reads += stream.route.rpc == RANGE
             if isinstance(stream, UnaryCall) and not stream.remote_closed:
                 self.gate.on_unsent_request(timeout_s)
             half_s = timeout_s / 2
@@ -496,7 +502,7 @@ class ServerConnection(Connection):
         assert isinstance(route, UnaryRoute)
         is_needed = request_end and route.may_release and not head.gzip
         request = data[end + _MESSAGE_OFFSET : request_end] if is_needed else None
-        reason = self.gate.check_call(route, account, head.timeout_s, request, len(self.streams), self.now)
+        reason = self.gate.check_call(route, account, head.timeout_s, request, len(self.streams), self.now, stream_id)
         return None if reason is None else self._reject_call(stream_id, route, reason, end_stream, end, request_end)
 
     def _reject_call(
@@ -527,7 +533,7 @@ class ServerConnection(Connection):
         stream.remote_closed = end_stream
         account.charge(STREAM_BYTES, CONNECTIONS)
         self.gate.streams += 1
-        reason = self.gate.check_call(route, account, head.timeout_s, None, len(self.streams), self.now)
+        reason = self.gate.check_call(route, account, head.timeout_s, None, len(self.streams), self.now, stream_id)
         if reason is not None:
             stream.end(*reject(reason))
             return

@@ -98,7 +98,10 @@ class GrpcProtocol(asyncio.Protocol):
         server = self._server
         if self.connection.gate.input is not None:
             has_backlog = len(data) >= BACKLOG_READ_BYTES and has_unread_input(self._transport)
+            was_stale = self.connection.gate.is_stale
             self.connection.on_socket_read(has_backlog, self._time())
+            if was_stale:
+                self.connection.look_ahead(data)
         tenants = server.tenant_input
         if tenants is None or (share := self._find_input_share(tenants)) is None or not tenants.has_tenants:
             self._receive(data)
@@ -128,6 +131,7 @@ class GrpcProtocol(asyncio.Protocol):
     def _receive_step(self, share: InputShare, data: bytes, offset: int) -> None:
         if self._transport.is_closing():
             return
+        self.connection.gate.on_queued_input(self._time() - self._pauses[Pause.TENANT_TIME])
         end = offset + self.connection.missing_frame_bytes + STEP_BYTES
         self._receive(data[offset:end])
         if end < len(data):
@@ -154,6 +158,8 @@ class GrpcProtocol(asyncio.Protocol):
         server.bytes_received += len(data)
         last_stream_id = connection.last_stream_id
         connection.receive(data, self._time())
+        if connection.gate.dropped_reads and connection.gate.is_stale and connection.transport is not None:
+            connection.transport.mark_stale()
         if self.quiet_until_s and connection.last_stream_id != last_stream_id:
             server.resume_ticks(self)
         if (

@@ -42,6 +42,8 @@ LARGEST_FRAME_SIZE: Final = 2**24 - 1
 MAX_STREAM_ID: Final = 2**31 - 1
 UNLIMITED_STREAMS: Final = 2**32 - 1
 
+_RST_STREAM_HEAD: Final = bytes((0, 0, 4, RST_STREAM, 0))
+
 
 class ErrorCode(IntEnum):
     """HTTP/2 error codes (section 7)."""
@@ -99,6 +101,21 @@ def headers(stream_id: int, block: bytes, *, end_stream: bool, max_frame_size: i
         last = END_HEADERS if start + max_frame_size >= len(block) else 0
         pieces.append(frame(CONTINUATION, last, stream_id, block[start : start + max_frame_size]))
     return b"".join(pieces)
+
+
+def reset_streams(data: bytes) -> set[int]:
+    """Returns the streams that the complete frames in `data` reset. `data` begins with a frame."""
+    streams: set[int] = set()
+    if _RST_STREAM_HEAD not in data:
+        return streams
+    pos = 0
+    last = len(data) - HEADER_SIZE - 4
+    while pos <= last:
+        length_and_kind, _, stream_id = unpack_head(data, pos)
+        if length_and_kind == 4 << 8 | RST_STREAM:
+            streams.add(stream_id)
+        pos += HEADER_SIZE + (length_and_kind >> 8)
+    return streams
 
 
 def rst_stream(stream_id: int, code: int) -> bytes:

@@ -6,7 +6,10 @@ one callback for EPOLLERR, although data may precede the error.
 
 import asyncio
 import select
+from collections import deque
 from collections.abc import Callable
+from math import inf
+from time import monotonic
 from typing import Protocol
 
 
@@ -18,13 +21,15 @@ class Pollable(Protocol):
 class Poller:
     """A level-triggered epoll. The kernel serves ready sockets round-robin (epoll_wait(2), "Notes")."""
 
-    __slots__ = ("_epoll", "_loop", "_watched")
+    __slots__ = ("_epoll", "_loop", "_unserved", "_watched")
 
     def __init__(self, on_ready: Callable[[], object]) -> None:
         """`on_ready` is called in each loop iteration in which a socket is ready, and calls `dispatch`."""
         self._loop = asyncio.get_running_loop()
         self._epoll = select.epoll()
         self._watched: dict[int, Pollable] = {}
+        self._unserved: deque[tuple[int, int]] = deque()
+        """The sockets, with their events, for which the last `dispatch` had no time."""
         self._loop.add_reader(self._epoll.fileno(), on_ready)
 
     def watch(self, fd: int, events: int, pollable: Pollable) -> None:
@@ -38,15 +43,23 @@ class Poller:
             self._epoll.register(fd, events)
             self._watched[fd] = pollable
 
-    def dispatch(self, max_sockets: int) -> bool:
-        """Serves ready sockets. Returns whether there were any."""
+    def dispatch(self, max_sockets: int, until: float = inf) -> bool:
+        """Serves ready sockets, and returns whether there were any. From the time `until`, the others stay in line."""
         watched = self._watched
-        ready = self._epoll.poll(0, max_sockets)
-        for fd, events in ready:
+        unserved = self._unserved
+        if not unserved:
+            unserved.extend(self._epoll.poll(0, max_sockets))
+        has_ready = bool(unserved)
+        while unserved:
+            fd, events = unserved.popleft()
             pollable = watched.get(fd)
             if pollable is not None:  # else an earlier callback has closed it
                 pollable.on_events(events)
-        return bool(ready)
+            if unserved and monotonic() > until:
+                # Any of them may be reset before its turn, so each checks for that.
+                self._unserved = deque((fd, events | select.EPOLLERR) for fd, events in unserved)
+                break
+        return has_ready
 
     def close(self) -> None:
         if not self._epoll.closed:

@@ -1,4 +1,8 @@
-"""Decides how much input a server reads in one iteration of its event loop. This module is pure."""
+"""Decides how much input a server reads in one iteration of its event loop. This module is pure.
+
+A connection is *stale* while its clients keep giving up on their ranges. These limits do not apply to it: stale
+connections *catch up* in turns, each with whole reads.
+"""
 
 from dataclasses import dataclass
 from typing import Final
@@ -13,6 +17,15 @@ READ_BYTES: Final = 256 * KIB
 MIN_READ_BYTES: Final = 8 * KIB
 
 MAX_READING_S: Final = 0.05
+READING_LIMIT_S: Final = 2 * MAX_READING_S
+"""An iteration starts no further read after this time. A burst arrives before the limits can adapt to it."""
+
+CATCH_UP_S: Final = MAX_READING_S / 2
+"""Further stale connections catch up in an iteration only until this time has passed."""
+CATCH_UP_PAUSE: Final = 1 / 4
+"""The next ones then wait for this part of that time, because a response takes several iterations."""
+MAX_CATCH_UP_READS: Final = 8
+"""A stale connection keeps its turn for so many full reads in a row."""
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ import os
 import socket
 import struct
 import sys
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum, auto
 from itertools import islice
@@ -25,7 +25,14 @@ from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.limits import KIB
 from kvorum.base.wire.transport.linger import kernel_output_bytes
 from kvorum.base.wire.transport.poller import Poller
-from kvorum.base.wire.transport.read_limits import READ_BYTES, ReadLimits
+from kvorum.base.wire.transport.read_limits import (
+    CATCH_UP_PAUSE,
+    CATCH_UP_S,
+    MAX_CATCH_UP_READS,
+    READ_BYTES,
+    READING_LIMIT_S,
+    ReadLimits,
+)
 from kvorum.base.wire.transport.sockets import discard_output_on_close
 
 if sys.platform == "linux":  # Elsewhere, `kvorumctl console` imports this module but uses asyncio's transports.
@@ -51,6 +58,9 @@ class Transports:
         self.poller = Poller(self._on_ready)
         self.read_buffer = memoryview(bytearray(READ_BYTES))
         self.read_limits = ReadLimits()
+        self.stale: OrderedDict[SocketTransport, int] = OrderedDict()
+        """The stale connections that have input, in their turns, with the reads that each may still make in a row."""
+        self._catch_up_at = 0.0
         self.open: set[SocketTransport] = set()
         self.eventual_bytes = 0
         """Their memory once each TLS client has a watch and a lease. The pings of gateways never grow."""
@@ -58,11 +68,27 @@ class Transports:
 
     def _on_ready(self) -> None:
         started_at = monotonic()
-        self.poller.dispatch(self.read_limits.reads)
+        self.poller.dispatch(self.read_limits.reads, until=started_at + READING_LIMIT_S)
         reading_s = monotonic() - started_at
         if reading_s > MIN_STEP_S:
             long_steps.record(reading_s)
         self.read_limits.adapt(reading_s)
+        if self.stale and started_at >= self._catch_up_at:
+            self._catch_up()
+
+    def _catch_up(self) -> None:
+        """Reads all input of a few stale connections, so that their newest calls get their responses in time."""
+        started_at = monotonic()
+        reading_s = 0.0
+        while self.stale and reading_s < CATCH_UP_S:
+            transport, reads = self.stale.popitem(last=False)
+            if transport.catch_up() == READ_BYTES and reads > 1:
+                self.stale[transport] = reads - 1
+                self.stale.move_to_end(transport, last=False)
+            reading_s = monotonic() - started_at
+        self._catch_up_at = started_at + (1 + CATCH_UP_PAUSE) * reading_s
+        if reading_s > MIN_STEP_S:
+            long_steps.record(reading_s)
 
     def add(self, transport: SocketTransport) -> None:
         self.open.add(transport)
@@ -72,6 +98,7 @@ class Transports:
     def remove(self, transport: SocketTransport) -> None:
         self.pool.connections -= 1
         self.open.remove(transport)
+        self.stale.pop(transport, None)
         self.eventual_bytes -= transport.EVENTUAL_BYTES
         if self._is_closing:
             self.close_when_empty()
@@ -109,6 +136,7 @@ class SocketTransport(asyncio.Transport):
         "_is_direct",
         "_is_input_closed",
         "_is_read_paused",
+        "_is_stale",
         "_is_write_paused",
         "_low_bytes",
         "_peer",
@@ -134,6 +162,7 @@ class SocketTransport(asyncio.Transport):
         self._events = 0
         self._resets = False
         self._is_read_paused = self._is_write_paused = self._is_input_closed = False
+        self._is_stale = False
         self._is_direct = True
         """Whether the connection is open and no output waits."""
         self._unsent: Piece = b""
@@ -276,6 +305,11 @@ class SocketTransport(asyncio.Transport):
             self._resets = resets
             self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
 
+    def mark_stale(self) -> None:
+        """The input is so old that its clients have given up. A small read would bring only more of that, so the next
+        read waits for its turn and is a whole one."""
+        self._is_stale = True
+
     # For the pool.
 
     def backlogs(self) -> Iterator[Backlog]:
@@ -300,30 +334,56 @@ class SocketTransport(asyncio.Transport):
 
     def on_events(self, events: int) -> None:
         try:
-            # Linux still returns the input that preceded a reset. After a hang those requests are stale: their client
-            # has moved to another server, and a late write would undo its newer ones.
-            if events & EPOLLERR and (code := self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)):
-                raise OSError(code, os.strerror(code))
+            if events & EPOLLERR:
+                self._raise_socket_error()
             if events != EPOLLIN and self._unsent:
                 self._flush()
                 if self._is_write_paused and not self.is_closing() and self.get_write_buffer_size() <= self._low_bytes:
                     self._is_write_paused = False
                     self._protocol.resume_writing()
             if events != EPOLLOUT and self._events & EPOLLIN:
-                buffer = self._transports.read_buffer
-                try:
-                    size = self._sock.recv_into(buffer, self._transports.read_limits.read_bytes)
-                except BlockingIOError:
-                    return
-                if size:
-                    self._on_input(buffer[:size])
+                if self._is_stale:
+                    self._transports.stale.setdefault(self, MAX_CATCH_UP_READS)
                 else:
-                    self._on_eof()
+                    self._read(self._transports.read_limits.read_bytes)
         except OSError as error:
             self._lose(error)
         except BaseException:  # a bug, for the loop's exception handler
             self._lose(None)
             raise
+
+    def catch_up(self) -> int:
+        """Makes a whole read, and returns its size."""
+        if not self._events & EPOLLIN:  # it was paused or closed while it waited
+            return 0
+        self._is_stale = False
+        try:
+            self._raise_socket_error()
+            return self._read(READ_BYTES)
+        except OSError as error:
+            self._lose(error)
+            return 0
+        except BaseException:  # as above
+            self._lose(None)
+            raise
+
+    def _raise_socket_error(self) -> None:
+        """Linux still returns the input that preceded a reset. After a hang those requests are outdated: their client
+        has moved to another server, and a late write would undo its newer ones."""
+        if code := self._sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise OSError(code, os.strerror(code))
+
+    def _read(self, max_bytes: int) -> int:
+        buffer = self._transports.read_buffer
+        try:
+            size = self._sock.recv_into(buffer, max_bytes)
+        except BlockingIOError:
+            return 0
+        if size:
+            self._on_input(buffer[:size])
+        else:
+            self._on_eof()
+        return size
 
     # Hooks for TLS.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from base64 import b64encode
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from google.protobuf.message import Message
@@ -18,6 +19,7 @@ from kvorum.node.front.dispatch.notices import Access
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import MAX_CACHED_METADATA, Limits, Member
 from kvorum.node.front.services import auth, cluster, kv, lease
+from kvorum.node.front.services.lock_attempts import LockAttempts
 from kvorum.node.links.frames import HEADER_BYTES, Kind
 from kvorum.node.links.requests import (
     ACCESS_SEQUENCE,
@@ -80,7 +82,7 @@ class Front:
         self.member.tokens = self.tokens
         self.sink = ClientSink()
         self.unary = {
-            **kv.unary_handlers(self.member),
+            **kv.unary_handlers(self.member, lambda: LockAttempts(self.member, Mock(), Mock(), float)),
             **auth.unary_handlers(self.member, Passwords()),
             **cluster.unary_handlers(self.member, max_learners=1, unix_s=lambda: 0.0),
         }

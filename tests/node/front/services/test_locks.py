@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import weakref
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
@@ -13,11 +14,14 @@ from google.protobuf.message import Message
 
 from kvorum import errors
 from kvorum.base.protocol import methods
-from kvorum.base.wire.admission.pacer import MIN_STARTS, LockPacer
+from kvorum.base.wire.admission.pacer import MIN_STARTS, MIN_WRITES
 from kvorum.base.wire.call import ServerCall
+from kvorum.client.recipes import protocol
 from kvorum.errors import Code
 from kvorum.node.front.grpc_latency import GrpcLatency
-from kvorum.node.front.services.locks import RECIPE_BYTES, LockService, ObserveStream
+from kvorum.node.front.services import kv
+from kvorum.node.front.services.lock_attempts import RECIPE_BYTES, LockAttempts
+from kvorum.node.front.services.locks import LockService, ObserveStream
 from kvorum.pb.election_pb2 import LeaderRequest, LeaderResponse
 from kvorum.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -31,6 +35,7 @@ from kvorum.pb.rpc_pb2 import (
     TxnResponse,
 )
 from tests.fakes import Clock, Head, Stream, pool_on
+from tests.kvorum.base.wire.peer import ServerPeer, data, message, request_fields
 from tests.node.watch.assembly import World
 
 OWN, OLDER = b"n/1f", b"n/a"
@@ -64,7 +69,8 @@ class Front:
         self.service = front.service
         self.member = front.member
         self.soon: list[Callable[[], None]] = []
-        self.locks = LockService(front.member, front.service, lambda: 0x1F, LockPacer(self.soon.append, float))
+        self.attempts = LockAttempts(front.member, self.soon.append, Mock(), float)
+        self.locks = LockService(front.member, front.service, lambda: 0x1F, self.attempts)
         self.requests: list[tuple[ServerCall, int, Message]] = []
         for path, kind in (
             (methods.TXN, TxnRequest),
@@ -354,8 +360,38 @@ def test_waiting_attempt_is_charged_as_much_as_a_running_one(front: Front, monke
     assert account.size_bytes == 2 * MIN_STARTS * RECIPE_BYTES
 
 
-def test_attempts_of_a_keyspace_with_a_time_share_are_not_paced_twice(front: Front) -> None:
-    front.member.time_share = Mock()
+def test_waiting_attempts_start_in_their_keyspaces_time_share(front: Front) -> None:
+    share = front.member.time_share = Mock()
     for _ in range(2 * MIN_STARTS):
         front.lock()
+    front.soon.pop()()
+    assert len(front.requests) == MIN_STARTS
+    share.call.call_args.args[0]()
     assert (len(front.requests), front.soon) == (2 * MIN_STARTS, [])
+
+
+@pytest.mark.parametrize("path", [methods.LOCK, methods.TXN])
+def test_attempt_waits_for_a_first_write_to_finish_once_those_are_late(front: Front, path: str, monkeypatch) -> None:
+    clock = Clock()
+    attempts = LockAttempts(front.member, partial(clock.call_later, 0), clock.call_later, clock.time)
+    locks = LockService(front.member, front.service, lambda: 0x1F, attempts)
+    locks.handlers = front.locks.handlers
+    monkeypatch.setattr(kv, "handlers", lambda _member: front.locks.handlers)
+    peer = ServerPeer(unary=locks.unary_handlers() | kv.unary_handlers(front.member, lambda: attempts)).started()
+    request = LockRequest(name=b"n", lease=1) if path == methods.LOCK else next(protocol.lock(b"n", 1))
+    fields = request_fields(path, [(b"grpc-timeout", b"1S")])
+
+    def attempt(number: int) -> None:
+        body = data(2 * number + 1, message(request.SerializeToString()), end=True)
+        peer.feed(peer.headers(2 * number + 1, fields), body)
+        clock.advance(0)
+
+    for number in range(MIN_WRITES + 1):
+        attempt(number)
+    clock.advance(0.5)
+    front.reply(errors.TIMEOUT)
+    attempt(MIN_WRITES + 1)
+    assert len(front.requests) == MIN_WRITES
+    front.reply(errors.TIMEOUT)
+    clock.advance(0)
+    assert len(front.requests) == MIN_WRITES

@@ -8,18 +8,22 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.base.protocol.methods import DELETE_RANGE, LEASE_REVOKE, LOCK, PUT, TXN
+from kvorum.base.protocol.request_kinds import is_lock_txn
 from kvorum.base.wire.admission import gate
 from kvorum.base.wire.admission.accounts import CONNECTIONS, Charge
 from kvorum.base.wire.admission.shedding import (
     BACKLOG_READ_BYTES,
     DELAY_PING,
+    FIRST_SHEDDING,
     MAX_PINGS,
     MIN_CALLS,
+    AttemptShedder,
     InputDelay,
 )
 from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
 from kvorum.base.wire.http2 import frames, hpack
 from kvorum.base.wire.server import Server
+from kvorum.client.recipes import protocol
 from kvorum.errors import REQUEST_TOO_MANY_REQUESTS, Code
 from kvorum.pb import rpc_pb2 as rpc
 from tests import virtual_time
@@ -240,3 +244,67 @@ def test_rejected_request_is_skipped_if_it_is_complete_and_otherwise_reset(cut):
     assert (core.windows.connection_window, core.streams, caller.peer.account.size_bytes) == (window - 3005, {}, 0)
     caller.peer.feed(caller.put())
     assert list(caller.admitted) == [3]
+
+
+@pytest.mark.slow
+def test_overloaded_server_completes_seven_tenths_of_its_peak_rate():
+    assert sum(at < 12 for at in Run(overload()).in_time) > 0.7 * 100 * 12
+
+
+LOCK_TXN = next(protocol.lock(b"name", 1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{"path": LOCK}, {"path": TXN, "request": LOCK_TXN.SerializeToString()}])
+def test_lock_attempts_in_an_overload_are_rejected_before_they_time_out(options):
+    load = overload(**options)
+    run = Run(load)
+    assert len(run.in_time) + len(run.rejected) > 0.99 * len(load.starts)
+    assert sum(at < 12 for at in run.in_time) > 0.75 * 100 * 12
+
+
+def test_shedding_of_attempts_ends_although_clients_retry_at_once():
+    shedder = AttemptShedder()
+    assert shedder.admits(1.0, 0.4, 0.0)
+    assert not shedder.admits(1.0, 0.5, 0.0)
+    admitted = [second for second in range(1, 40) if shedder.admits(1.0, 0.4, second / 2)]
+    assert admitted == list(range(round(2 * FIRST_SHEDDING), 40))
+
+
+def test_shedding_of_attempts_lasts_longer_each_time_that_the_overload_returns():
+    shedder = AttemptShedder()
+    now = 0
+    for expected_s in (2, 4, 8, 10, 10):
+        began = now
+        assert not shedder.admits(1.0, 0.5, now)
+        while not shedder.admits(1.0, 0.2, now):
+            now += 0.5
+        assert now - began == expected_s
+
+
+@pytest.mark.parametrize(
+    ("change", "is_lock"),
+    [
+        (lambda _txn: None, True),
+        (lambda txn: setattr(txn.compare[0], "key", bytes(300)), True),
+        (lambda txn: txn.success.pop(), True),  # a campaign
+        (lambda txn: setattr(txn.success[0].request_put, "lease", 0), False),
+        (lambda txn: setattr(txn.compare[0], "create_revision", 5), False),  # a proclamation
+        (lambda txn: setattr(txn.compare[0], "target", rpc.Compare.MOD), False),  # Kubernetes
+        (lambda txn: txn.ClearField("success"), False),
+    ],
+)
+def test_transaction_is_a_lock_attempt_if_it_creates_a_leased_key(change, is_lock):
+    txn = next(protocol.lock(b"name", 1))
+    change(txn)
+    assert is_lock_txn(txn.SerializeToString()) == is_lock
+    assert not is_lock_txn(txn.SerializeToString() + b"\xff")
+
+
+@pytest.mark.parametrize(("queued_s", "is_rejected"), [(0.9, False), (1.0, True)])
+def test_wait_for_the_tenants_time_counts_as_delay(queued_s, is_rejected):
+    caller = Caller()
+    caller.peer.feed(*(caller.put() for _ in range(2 * MIN_CALLS)))
+    caller.peer.core.gate.on_queued_input(queued_s)
+    caller.peer.feed(caller.put())
+    assert caller.rejected == is_rejected
