@@ -132,6 +132,8 @@ CLUSTER_VERSION_UNAVAILABLE: Final = Status(
 )
 DOWNGRADE_IN_PROCESS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: cluster has a downgrade job in progress")
 NO_INFLIGHT_DOWNGRADE: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: no inflight downgrade job")
+CANCELLED_TEXT: Final = "context canceled"
+"""The text for a call that its own client has cancelled."""
 CANCELED: Final = Status(Code.CANCELLED, "etcdserver: request canceled")
 DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "etcdserver: context deadline exceeded")
 

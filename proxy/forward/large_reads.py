@@ -25,12 +25,12 @@ from kvorum.base.upstream.interfaces import Call, SentCall, Transport
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.wait_queue import Resume
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, ClientCall, PieceConsumer, PieceReceiver
+from kvorum.base.wire.grpc.calls import ClientCall, PieceConsumer, PieceReceiver
 from kvorum.base.wire.grpc.codec import MessageError
 from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.routes import UnaryHandler
-from kvorum.errors import Code, Status
+from kvorum.errors import CANCELLED_TEXT, Code, Status
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, RequestOp, TxnRequest
 from kvorum.proxy.callers.resolver import Caller, Callers
 from kvorum.proxy.forward import calls

@@ -8,8 +8,8 @@ from typing import Final
 from kvorum.base.protocol.fields import FieldSplitter, padded, padding
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT, ClientCall
-from kvorum.errors import ApiError, Code
+from kvorum.base.wire.grpc.calls import ClientCall
+from kvorum.errors import CANCELLED_TEXT, ApiError, Code
 from kvorum.proxy.namespaces.response_filter import ResponseFilter
 from kvorum.proxy.settings.dialing import WINDOW_BYTES as WINDOW_BYTES
 

@@ -26,7 +26,6 @@ from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.shedding import AttemptShedder
 from kvorum.base.wire.admission.wait_queue import ReadWaitQueue
 from kvorum.base.wire.grpc.calls import (
-    CANCELLED_TEXT,
     ClientCall,
     ClientStream,
     Fields,
@@ -36,7 +35,7 @@ from kvorum.base.wire.grpc.calls import (
     ignore,
     piece_consumer,
 )
-from kvorum.errors import Code, Status
+from kvorum.errors import CANCELLED_TEXT, Code, Status
 
 WINDOW_CALLS: Final = 384
 WINDOW_BYTES: Final = 2 << 20

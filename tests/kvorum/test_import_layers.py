@@ -134,6 +134,12 @@ def test_no_module_imports_from_a_higher_layer():
     assert not violations
 
 
+def test_admission_imports_no_protocols_calls():
+    forbidden = ("kvorum.base.wire.grpc.", "kvorum.base.wire.routes.", "kvorum.base.wire.http2.exchange.")
+    files = (ROOT / "kvorum/base/wire/admission").glob("*.py")
+    assert [name for path in files for name in imports(path) if name.startswith(forbidden)] == []
+
+
 def test_top_level_imports_have_no_cycles():
     paths = dict(modules())
     needs = {

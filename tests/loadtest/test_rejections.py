@@ -21,6 +21,7 @@ from kvorum.base.wire.admission.input_budget import InputBudget
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject, rejections
 from kvorum.base.wire.admission.wait_queue import WaitQueue
+from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
 from kvorum.base.wire.grpc.server_connection import ServerConnection
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.http2 import frames
@@ -213,7 +214,8 @@ def stream_limit(stub):
 def unfinished_messages(stub):
     """Only a message in several frames is buffered, so the client's key is long."""
     stub.patch(stub.server.limits, "unfinished_bytes", 0)
-    stub.count(InputBudget, "_fail_request")
+    stub.count(UnaryCall, "fail_input")
+    stub.count(ServerStream, "fail_input")
 
 
 def message_size(stub):

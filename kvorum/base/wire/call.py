@@ -6,9 +6,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from kvorum.base.wire.admission.accounts import Account
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.peer import NO_PEER, Peer
-from kvorum.errors import Code, Status
+from kvorum.errors import CANCELLED_TEXT, Code, Status
 
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.server_connection import ServerConnection

@@ -27,7 +27,6 @@ from kvorum import __version__
 from kvorum.base.backoff import Backoff
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import (
-    CANCELLED_TEXT,
     CallHandler,
     ClientCall,
     ClientStream,
@@ -41,7 +40,7 @@ from kvorum.base.wire.grpc.client_connection import DEADLINE_TEXT, ClientConnect
 from kvorum.base.wire.grpc.client_protocol import ClientProtocol
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.base.wire.staggered import run_staggered
-from kvorum.errors import Code
+from kvorum.errors import CANCELLED_TEXT, Code
 
 _TICK_S = 1.0
 _EXPIRE_S = 0.01

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from enum import Enum
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
 from kvorum.base.protocol.keyspaces import ROUTES, route_of
 from kvorum.base.protocol.methods import (
@@ -132,6 +132,8 @@ StreamOpen = Callable[["ServerStream", Head], StreamHandler | None]
 
 
 class Route:
+    is_stream: ClassVar[bool] = False
+
     __slots__ = (
         "failed",
         "grace_s",
@@ -196,6 +198,8 @@ class UnaryRoute(Route):
 
 
 class StreamRoute(Route):
+    is_stream = True
+
     __slots__ = ("open",)
 
     def __init__(self, path: str, open_stream: StreamOpen) -> None:

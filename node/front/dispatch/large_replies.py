@@ -8,9 +8,8 @@ from functools import partial
 from kvorum import errors
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget, reply_shared
-from kvorum.errors import Status
+from kvorum.errors import CANCELLED_TEXT, Status
 from kvorum.node.front.dispatch.reads import Reads
 from kvorum.node.front.dispatch.table import Pending
 from kvorum.node.front.dispatch.transfers import Transfer, Transfers

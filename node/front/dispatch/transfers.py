@@ -20,9 +20,8 @@ from kvorum.base.timers import CallSoon
 from kvorum.base.wire.admission.accounts import CALLS, RESPONSES, Charge
 from kvorum.base.wire.admission.output import Output
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
 from kvorum.base.wire.grpc.server_connection import MAX_GZIP_BYTES
-from kvorum.errors import Code, Status
+from kvorum.errors import CANCELLED_TEXT, Code, Status
 from kvorum.node.front.dispatch.reads import Reads
 from kvorum.node.front.dispatch.values import ValueReader
 from kvorum.node.links.references import References, held_bytes_of

@@ -43,5 +43,6 @@ Requests and responses in transit may each take 1/32 of the pool beyond their us
 
 Other rules do not depend on memory. `shedding.py` rejects calls that would miss their deadlines, `pacer.py` paces lock
 attempts, and `call_window.py` bounds a tenant's calls in flight. `gate.py` applies the pool and shedding to the calls
-of one connection, and `rejections.py` lists every reason for a rejection.
+of one connection, and `rejections.py` lists every reason for a rejection. `calls.py` has all that they need to know of
+a call.
 """

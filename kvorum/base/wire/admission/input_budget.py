@@ -1,19 +1,17 @@
 """Charges the pool for the input that one HTTP/2 connection buffers, and rejects the requests that do not fit."""
 
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Final, cast
 
-from kvorum.base.wire.admission.accounts import CONNECTIONS, INPUT, SMALL_BYTES
+from kvorum.base.wire.admission.accounts import CONNECTIONS, INPUT, SMALL_BYTES, Account
+from kvorum.base.wire.admission.calls import BufferingCall, BufferingRequest
 from kvorum.base.wire.admission.gate import Gate
 from kvorum.base.wire.admission.output import Backlog
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject
-from kvorum.base.wire.grpc.server_calls import ServerStream, UnaryCall
-from kvorum.base.wire.http2.exchange import Http2Exchange
 from kvorum.base.wire.http2.flow import Stream
 from kvorum.base.wire.http2.receive_windows import ReceiveWindows
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.routes import CancelReason
 from kvorum.errors import Code
 
 _FLOOD_BYTES: Final = 8 * SMALL_BYTES
@@ -42,34 +40,38 @@ class InputBudget:
         self._head_bytes = 0
         """The account's charge for the header cache."""
 
-    def count(self, stream: UnaryCall | ServerStream | Http2Exchange, size_bytes: int) -> bool:
-        """Charges for input that a stream has buffered. Returns False if the caller must fail the stream."""
+    def count(self, account: Account, size_bytes: int, large_request: BufferingCall | None = None) -> bool:
+        """Charges for input that a stream has buffered. Returns False if the caller must fail the stream.
+
+        A `large_request` may have a memory grant.
+        """
         windows = self._windows
         windows.unfinished_bytes += size_bytes
         self._progress_bytes += size_bytes
-        stream.account.charge(size_bytes, INPUT)
+        account.charge(size_bytes, INPUT)
         self._pool.output.track(self, 0)
         if windows.unfinished_bytes > self._limits.unfinished_bytes:
             return False
-        assert stream.reader is not None
-        if isinstance(stream, UnaryCall) and max(stream.reader.held_bytes, stream.reader.plain_bytes) > SMALL_BYTES:
-            return self._pool.waiters.may_receive(stream, stream.account)
-        return stream.account.fits_session(is_flood=windows.unfinished_bytes > _FLOOD_BYTES)
+        if large_request is not None:
+            return self._pool.waiters.may_receive(large_request, account)
+        return account.fits_session(is_flood=windows.unfinished_bytes > _FLOOD_BYTES)
 
-    def buffer(self, stream: UnaryCall | ServerStream, data: memoryview) -> bool:
+    def buffer(self, stream: BufferingCall, data: memoryview) -> bool:
         """Buffers part of a message. Over a limit, fails the stream and returns False. That is safe to retry."""
-        assert stream.reader is not None
-        if isinstance(stream, UnaryCall):
-            stream.reader.feed_request(data)
+        reader = stream.reader
+        assert reader is not None
+        if stream.is_unary:
+            reader.feed_request(data)
         else:
-            stream.reader.feed(data)
-        if self.count(stream, len(data)):
+            reader.feed(data)
+        is_large = stream.is_unary and max(reader.held_bytes, reader.plain_bytes) > SMALL_BYTES
+        if self.count(stream.account, len(data), stream if is_large else None):
             return True
         route = stream.route  # RESOURCE_EXHAUSTED for a watch or a login would close a Go client's watches for good
         if self._windows.unfinished_bytes <= self._limits.unfinished_bytes or route.is_endless or route.keeps_session:
             self._reject_request(stream, Reason.INPUT_MEMORY)
         else:
-            self._fail_request(stream, Code.RESOURCE_EXHAUSTED, "grpc: too many unfinished messages on the connection")
+            stream.fail_input(Code.RESOURCE_EXHAUSTED, "grpc: too many unfinished messages on the connection")
         return False
 
     def charge_heads(self, size_bytes: int) -> None:
@@ -84,10 +86,11 @@ class InputBudget:
             return False
         return self._gate.must_pause(len(self._streams))
 
-    def half_received(self) -> list[UnaryCall]:
+    def half_received(self) -> list[BufferingRequest]:
         """Returns the unary calls that have only a part of their request."""
-        calls = self._streams.values() if self._windows.unfinished_bytes else ()
-        return [call for call in calls if isinstance(call, UnaryCall) and call.reader and not call.remote_closed]
+        streams = self._streams.values() if self._windows.unfinished_bytes else ()
+        calls = (cast(BufferingRequest, stream) for stream in streams if stream.is_unary)
+        return [call for call in calls if call.reader and not call.remote_closed]
 
     def backlogs(self) -> Iterator[Backlog]:
         """Yields the half-received requests that wait only for their client, so that the pool's sweep finds a stall."""
@@ -101,11 +104,5 @@ class InputBudget:
         for call in self.half_received():
             self._reject_request(call, Reason.STALLED_REQUEST)
 
-    def _reject_request(self, stream: UnaryCall | ServerStream, reason: Reason) -> None:
-        self._fail_request(stream, *reject(Reason.STREAM_MEMORY if stream.route.is_endless else reason))
-
-    def _fail_request(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
-        if isinstance(stream, ServerStream):
-            stream.cancel(code, text, CancelReason.BAD_MESSAGE)
-        else:
-            stream.fail(code, text)
+    def _reject_request(self, stream: BufferingCall, reason: Reason) -> None:
+        stream.fail_input(*reject(Reason.STREAM_MEMORY if stream.route.is_endless else reason))

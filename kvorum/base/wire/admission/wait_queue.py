@@ -5,8 +5,7 @@ from typing import NamedTuple, Protocol
 
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.retry_order import RetryQueue
-from kvorum.base.wire.grpc.calls import CANCELLED_TEXT
-from kvorum.errors import Code, Status
+from kvorum.errors import CANCELLED_TEXT, Code, Status
 
 Resume = Callable[[Status | None], None]
 """Called once: with None to continue a call that has waited, or with the status to fail it with."""

@@ -11,12 +11,11 @@ from kvorum.base.wire.grpc.codec import PieceConsumer as PieceConsumer
 from kvorum.base.wire.grpc.reply_head import ReplyHead
 from kvorum.base.wire.http2 import hpack
 from kvorum.base.wire.http2.flow import Stream
-from kvorum.errors import Code
+from kvorum.errors import CANCELLED_TEXT, Code
 
 if TYPE_CHECKING:
     from kvorum.base.wire.grpc.client_connection import ClientConnection
 
-CANCELLED_TEXT: Final = "context canceled"
 NO_MESSAGE_TEXT: Final = "grpc: no message in a unary reply"
 
 Fields = tuple[hpack.Field, ...]

@@ -53,6 +53,8 @@ _MESSAGES_PER_STEP = 128
 class UnaryCall(Stream, ServerCall):
     """A unary call between its headers and its reply."""
 
+    is_unary = True
+
     connection: ServerConnection
     on_writable: Callable[[], None] | None
     """Set only for a response in pieces."""
@@ -197,6 +199,9 @@ class UnaryCall(Stream, ServerCall):
             self.on_cancel = None
         self.end(*self.route.client_status(code, text))
         self.charge = None
+
+    def fail_input(self, code: int, text: str) -> None:
+        self.fail(code, text)
 
     def on_abandon(self, on_cancel: Callable[[], None]) -> None:
         if self.local_closed:
@@ -568,6 +573,9 @@ class ServerStream(Stream):
             connection.on_input_freed(self, held_before - reader.held_bytes)
             self.route.received += 1
             self.handler.on_message(message)
+
+    def fail_input(self, code: int, text: str) -> None:
+        self.cancel(code, text, CancelReason.BAD_MESSAGE)
 
     def cancel(self, code: int, text: str, reason: CancelReason) -> None:
         if reason is CancelReason.RETIRED and retire_handler(self.handler, Status(code, text)):

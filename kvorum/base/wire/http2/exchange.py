@@ -172,7 +172,7 @@ class Http2Exchange(Stream):
         else:
             self.reader.parts.append(data[start:end])
             self.reader.held_bytes += end - start
-            if not connection.input_budget.count(self, end - start):
+            if not connection.input_budget.count(self.account, end - start):
                 self._abort()
         if end_stream:
             self._deliver_buffered()

@@ -8,7 +8,7 @@ keep-alive streams and short messages, such as the response to a health probe, g
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, ClassVar
 
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.http2.frames import ErrorCode, ProtocolViolation
@@ -33,6 +33,9 @@ class Stream:
         "tail",
         "throttled",
     )
+
+    is_unary: ClassVar[bool] = False
+    """Whether it is a unary gRPC call at a server."""
 
     def __init__(self, stream_id: int, send_window: int, recv_window: int) -> None:
         self.id = stream_id
