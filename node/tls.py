@@ -110,5 +110,5 @@ def _check_listener(tls: ListenerTls) -> None:
 
 
 def _guard(tls: ListenerTls) -> PeerPolicy:
-    revoked = read_revoked_serials(Path(tls.crl_file)) if tls.crl_file else frozenset[int]()
+    revoked = read_revoked_serials(Path(tls.crl_file)) if tls.crl_file else None
     return PeerPolicy(tls.allowed_cns, tls.allowed_hostnames, revoked)

@@ -43,7 +43,7 @@ def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.S
 
 def listen_context(tls: ListenTls) -> ssl.SSLContext:
     """The context for client connections. Raises UnusableFile."""
-    revoked = read_revoked_serials(Path(tls.crl_file)) if tls.crl_file else frozenset[int]()
+    revoked = read_revoked_serials(Path(tls.crl_file)) if tls.crl_file else None
     return wire.server_context(
         Path(tls.cert_file),
         Path(tls.key_file),

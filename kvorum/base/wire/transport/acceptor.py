@@ -14,6 +14,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from select import EPOLLIN, EPOLLOUT, EPOLLRDHUP
 from typing import Final, NamedTuple
@@ -24,7 +25,9 @@ from kvorum.base.net.tcp_keepalive import TCP_FAMILIES, tune_socket
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.tls.contexts import crl_of
 from kvorum.base.wire.tls.reload import Reloadable
+from kvorum.base.wire.transport.crl_sweep import CrlSweep
 from kvorum.base.wire.transport.poller import Poller
 from kvorum.base.wire.transport.socket_transport import SocketTransport, Transports
 from kvorum.base.wire.transport.tls_transport import TLS_AGENT_BYTES, ServerHandshake, SharedBios, TlsTransport
@@ -169,6 +172,9 @@ class Acceptor:
         """Set while descriptors are short."""
         self._pause_logged_at = -inf
         self._is_accepting = self._is_closed = False
+        self._crl_sweep: CrlSweep | None = None
+        if tls is not None and crl_of(tls.contexts.current()) is not None:
+            self._crl_sweep = CrlSweep(tls.contexts, self._transports.open, partial(_report_revoked, tls.rejections))
         self._update_accepting()
 
     def close(self) -> None:
@@ -179,6 +185,8 @@ class Acceptor:
         for timer in (self._sweep_timer, self._resume_timer):
             if timer is not None:
                 timer.cancel()
+        if self._crl_sweep is not None:
+            self._crl_sweep.close()
         self._poller.close()
         self._sock.close()
         for arrivals in (self._recent, self._slow):
@@ -294,6 +302,8 @@ class Acceptor:
             if transport is not None:
                 self._forget(arrival)
                 transport.start()
+                if self._crl_sweep is not None:
+                    self._crl_sweep.on_established(transport)
 
     def _step(self, arrival: _Arrival, events: int) -> SocketTransport | None:
         """Returns the connection's transport once it is established. Raises OSError, and EOFError if the client
@@ -345,6 +355,10 @@ class Acceptor:
         self._update_accepting()
         has_arrivals = self._recent or self._slow
         self._sweep_timer = self._loop.call_later(_SWEEP_INTERVAL_S, self._sweep) if has_arrivals else None
+
+
+def _report_revoked(rejections: RejectionLog, transport: SocketTransport, reason: str) -> None:
+    rejections.report(format_socket_address(transport.get_extra_info("peername")), reason)
 
 
 def _started_before(arrivals: dict[_Arrival, float], moment: float) -> list[_Arrival]:

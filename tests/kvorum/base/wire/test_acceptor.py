@@ -26,6 +26,7 @@ from kvorum.base.wire.tls import Reloadable, server_context
 from kvorum.base.wire.tls.files import read_revoked_serials
 from kvorum.base.wire.tls.guard import PeerPolicy
 from kvorum.base.wire.transport import acceptor as module
+from kvorum.base.wire.transport import crl_sweep
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
 from tests import virtual_time
 from tests.fakes import pool_on
@@ -312,7 +313,7 @@ def test_renewed_certificate_is_served_from_the_next_handshake(run: Any, ca: Aut
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_updated_crl_rejects_new_and_resumed_handshakes_but_not_open_connections(
+def test_updated_crl_rejects_new_and_resumed_handshakes(
     run: Any, version: ssl.TLSVersion, ca: Authority, server_files: Files, tmp_path: Path
 ) -> None:
     revoked = tmp_path / "revoked.pem"
@@ -334,8 +335,46 @@ def test_updated_crl_rejects_new_and_resumed_handshakes_but_not_open_connections
                 with pytest.raises(OSError):
                     await endpoint.connect_tls(context, first.session)
                 assert (await endpoint.wait_rejections())[0]["error"].endswith(" is revoked")
-                with ThreadPoolExecutor(1) as fresh:  # in the last thread Python 3.14 still has the rejection's error
-                    assert await asyncio.wrap_future(fresh.submit(send_hello, first)) == b"tls:hello"
+
+    run(test)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("revokes", ["leaf", "intermediate"])
+def test_updated_crl_closes_only_the_connections_that_it_revokes(run, revokes, ca, server_files, tmp_path, monkeypatch):
+    monkeypatch.setattr(crl_sweep, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(crl_sweep, "CONNECTIONS_PER_STEP", 1)
+    intermediate = Authority(tmp_path, "below", ca)
+    agent = intermediate.certificate("agent")
+    agent.certificate.write_bytes(agent.certificate.read_bytes() + intermediate.file.read_bytes())
+    revoked = tmp_path / "revoked.pem"
+    revoked.write_bytes(ca.revoked())
+
+    def make_context() -> ssl.SSLContext:
+        guard = PeerPolicy(revoked=read_revoked_serials(revoked))
+        return server_context(server_files.certificate, server_files.key, client_ca=ca.file, guard=guard)
+
+    def is_closed(connection):
+        with contextlib.suppress(ConnectionError):
+            return connection.recv(1) == b""
+        return True
+
+    async def test() -> None:
+        async with listening(server_files, make_context, extra_files=[revoked], plain=True) as endpoint:
+            with (
+                await endpoint.connect_tls(client(ca, agent)) as first,
+                await endpoint.connect_tls(client(ca, ca.certificate("other"))) as other,
+                await endpoint.connect_tls(client(ca, agent)) as second,
+                await endpoint.connect() as plain,
+            ):
+                assert await asyncio.to_thread(send_hello, plain) == b"plain:hello"
+                revoked.write_bytes(ca.revoked(agent.certificate if revokes == "leaf" else intermediate.file))
+                assert (await endpoint.wait_rejections())[0]["error"].endswith(" is revoked")
+                with ThreadPoolExecutor(1) as fresh:  # a thread keeps OpenSSL's errors, which would fail its next call
+                    assert await asyncio.wrap_future(fresh.submit(is_closed, first))
+                    assert await asyncio.wrap_future(fresh.submit(is_closed, second))
+                assert await asyncio.to_thread(send_hello, other) == b"tls:hello"
+                assert await asyncio.to_thread(send_hello, plain) == b"plain:hello"
 
     run(test)
 
