@@ -8,9 +8,9 @@ from typing import Final
 from kvorum.base.protocol.methods import CAMPAIGN, LOCK, RANGE, TXN
 from kvorum.base.protocol.request_kinds import is_lock_txn, is_release
 from kvorum.base.wire.admission.accounts import CALL_BYTES, REJECT, SMALL_BYTES, WAIT, Account
+from kvorum.base.wire.admission.calls import AdmittedRoute
 from kvorum.base.wire.admission.rejections import Reason
 from kvorum.base.wire.admission.shedding import MIN_CALLS, AttemptShedder, InputDelay, Shedder
-from kvorum.base.wire.routes import Route, StreamRoute
 
 MAX_EXCESS_CALLS: Final = 100
 """At its bound, a connection may open so many further calls that cannot be rejected. It is then no longer read."""
@@ -83,7 +83,7 @@ class Gate:
 
     def check_call(
         self,
-        route: Route,
+        route: AdmittedRoute,
         account: Account,
         timeout_s: float | None,
         request: bytes | None,
@@ -100,7 +100,7 @@ class Gate:
         if timeout_s is not None and route.is_sheddable:
             is_shed = stream_id in self.cancelled or self._is_shed(route, timeout_s, request, now)
             self.dropped_reads += is_shed and route.rpc == RANGE
-        if isinstance(route, StreamRoute):
+        if route.is_stream:
             return Reason.MISSED_DEADLINES if is_shed else self._check_stream(route, account)
         if request is not None and len(request) > SMALL_BYTES:  # it already has its memory
             return Reason.MISSED_DEADLINES if is_shed else None
@@ -117,7 +117,7 @@ class Gate:
         is_flood = (calls - self._calls_at_bound) * CALL_BYTES > FLOOD_PART * account.ledger.max_bytes
         return None if account.fits_session(is_flood=is_flood) else Reason.SESSION_MEMORY
 
-    def _is_shed(self, route: Route, timeout_s: float, request: bytes | None, now: float) -> bool:
+    def _is_shed(self, route: AdmittedRoute, timeout_s: float, request: bytes | None, now: float) -> bool:
         if self.input is None or not (delay_s := self.input.delay_s(now)):
             return False
         if route.rpc in (LOCK, CAMPAIGN) or (route.rpc == TXN and request is not None and is_lock_txn(request)):
@@ -132,7 +132,7 @@ class Gate:
         if self._shedders and (shedder := self._shedders.get(frexp(timeout_s)[1])):
             shedder.expired += 1
 
-    def _check_stream(self, route: Route, account: Account) -> Reason | None:
+    def _check_stream(self, route: AdmittedRoute, account: Account) -> Reason | None:
         fits = account.fits_session(is_flood=self.streams > MIN_CALLS) if route.keeps_session else account.fits(REJECT)
         return None if fits else Reason.STREAM_MEMORY
 
@@ -146,7 +146,7 @@ class Gate:
         return open_calls > self._calls_at_bound + MAX_EXCESS_CALLS and not self.account.fits(REJECT)
 
 
-def _is_session_call(route: Route, request: bytes | None) -> bool:
+def _is_session_call(route: AdmittedRoute, request: bytes | None) -> bool:
     """Whether a call keeps or ends a session. One that may be a release counts as such until its request is known."""
     if route.keeps_session:
         return True
