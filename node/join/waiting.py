@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from google.protobuf.message import DecodeError, Message
 
 from kvorum.base.net.urls import parse_url
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import MEMBERS_MUST_RESPOND, ApiError, Code, Status
 from kvorum.node.capabilities import THIS_RELEASE
 from kvorum.node.cluster_settings import NO_FLAG
 from kvorum.node.eligibility import REASONS, Action, Fence, FenceCause, Verdict
@@ -438,7 +438,7 @@ class WaitingMember:
         if reason := self._unlisted_cluster():
             raise retryable(reason)  # that member may be about to stop
         if failures:
-            raise retryable(f"every listed member must respond{failures}")
+            raise retryable(f"{MEMBERS_MUST_RESPOND}{failures}")
         if candidate.id not in [status.id for status in statuses.values()]:
             raise rejection(f"{self._settings.name} is not in its own --join list")
         if not all(status.peer_urls for status in statuses.values()):

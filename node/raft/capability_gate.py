@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from kvorum.base.telemetry.log import Logger
-from kvorum.errors import Code, Status
+from kvorum.errors import NEEDS_UPGRADE, Code, Status
 from kvorum.node import capabilities
 from kvorum.node.capabilities import Capability
 from kvorum.node.links.frames import Process
@@ -63,7 +63,7 @@ class CapabilityGate:
             lacking = [(text, is_final) for text, names, is_final in peers if capability.name not in names]
             if lacking and capability.name not in in_use and (capability.ops or capability.record_flags):
                 members = ", ".join(text for text, _ in lacking)
-                message = f'kvorum: capability "{capability.name}" requires an upgrade of {members}'
+                message = f'kvorum: capability "{capability.name}" {NEEDS_UPGRADE} {members}'
                 is_final = any(is_final for _, is_final in lacking)
                 self._missing.append(
                     _MissingCapability(capability, Status(Code.FAILED_PRECONDITION, message), is_final)

@@ -13,7 +13,7 @@ from math import inf
 from typing import Final
 
 from kvorum.base.backoff import Backoff
-from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.protocol import keyspaces
 from kvorum.base.protocol.released_names import ReleasedList, read_released
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.tenancy.tenant_settings import has_rate_limit
@@ -24,10 +24,10 @@ from kvorum.base.upstream.prober import HealthProber
 from kvorum.base.upstream.upstream import PendingCall, Upstream
 from kvorum.base.wire.admission.output import Output
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
-from kvorum.client.api import Method
 from kvorum.client.exceptions import EtcdError
+from kvorum.client.operator_api import LIST, SHARE_RATES
 from kvorum.errors import NOT_ACTIVE_MESSAGES, Code
-from kvorum.pb.operator_pb2 import Catalog, ListRequest, ShareRequest, ShareResponse
+from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.proxy.operator.login import Operator
 from kvorum.proxy.operator.own_calls import OwnCore, sync_endpoints, wait_at_most
 from kvorum.proxy.settings.config import ProxyConfig
@@ -42,10 +42,8 @@ URGENT_POLL_S: Final = 0.02
 POLL_BACKOFF: Final = Backoff(URGENT_POLL_S, POLL_S)
 """The least interval between polls, which grows while they fail."""
 
-_LIST: Final = Method(methods.OPERATOR_LIST, ListRequest, Catalog)
-_SHARE_RATES: Final = Method(methods.OPERATOR_SHARE_RATES, ShareRequest, ShareResponse)
 
-_ROOT_CHECK: Final = _LIST, ListRequest(names=[""])
+_ROOT_CHECK: Final = LIST, ListRequest(names=[""])
 
 _NO_OPERATOR: Final = "no operator login is set by --operator-user or the namespaces file"
 _NO_SUPPORT: Final = "a proxy's credential requires kvorum's members, with --client-cert-auth"
@@ -235,7 +233,7 @@ class Cluster:
         """Returns the error, if any."""
         try:
             for request, rates in self.shares.take_requests(only_urgent=only_urgent):
-                self.shares.on_response(rates, await self.operator.call(_SHARE_RATES, request))
+                self.shares.on_response(rates, await self.operator.call(SHARE_RATES, request))
         except EtcdError as error:
             return error.message
         except ValueError as error:
@@ -278,7 +276,7 @@ class Cluster:
         names = names if self._reads_catalog else {""}
         request = ListRequest(names=names) if names else ListRequest(known_digest=self._digest, changes_only=True)
         request.known_identities = self._identities_digest
-        first = await self._core.call(_LIST, request)
+        first = await self._core.call(LIST, request)
         self.id = first.header.cluster_id
         if first.HasField("identities"):
             self.revoked = frozenset(entry.digest for entry in first.identities.revoked_certificates)
@@ -303,7 +301,7 @@ class Cluster:
     async def _read_released(self, page: Catalog) -> None:
         """Reads the released names if this page shows that they have changed."""
         if page.released_digest != self.released.digest:
-            self.released = await read_released(partial(self._core.call, _LIST), self.released)
+            self.released = await read_released(partial(self._core.call, LIST), self.released)
             self._on_revoked()
 
     async def _read_pages(self, page: Catalog, names: set[str]) -> tuple[dict[str, list[Copy]], Catalog]:
@@ -319,7 +317,7 @@ class Cluster:
             if not (page.more and page.keyspaces):
                 return copies_by_name, page
             request = ListRequest(names=names, after_id=page.keyspaces[-1].entry.id)
-            page = await self._core.call(_LIST, request)
+            page = await self._core.call(LIST, request)
 
     def _store_copies(self, copies_by_name: dict[str, list[Copy]], names: set[str]) -> list[str]:
         """Replaces the known copies of these names, or of all, and returns the names whose copies have changed."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvorum.base.tenancy.tenant_settings import Identity, identities_of, settings_error
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import IDENTITY_TAKEN, ApiError, Code, Status
 from kvorum.pb.operator_pb2 import Settings
 
 
@@ -25,7 +25,8 @@ class IdentityIndex:
             owners = (owner for key in identity.rival_keys() for owner in self._owners.get(key, {}).values())
             # The order of the index depends on the member's restarts.
             if (other := min((owner for owner in owners if owner != name), default=None)) is not None:
-                raise ApiError(Status(Code.FAILED_PRECONDITION, f'kvorum: keyspace "{other}" has the {identity}'))
+                text = IDENTITY_TAKEN.format(keyspace=other, identity=identity)
+                raise ApiError(Status(Code.FAILED_PRECONDITION, text))
 
     def add(self, keyspace_id: int, name: str, settings: Settings) -> None:
         if keys := {key for identity in identities_of(settings) for key in identity.index_keys()}:

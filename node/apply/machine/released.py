@@ -7,7 +7,7 @@ from typing import Final
 
 from kvorum.base.protocol.released_names import MAX_RELEASED, PAGE_NAMES, Released, ReleasedList
 from kvorum.base.tenancy.tenant_settings import common_names_error
-from kvorum.errors import ApiError, Code, Status
+from kvorum.errors import NEEDS_UPGRADE, ApiError, Code, Status
 from kvorum.node.apply.machine.catalog import require
 from kvorum.node.apply.machine.context import ExecutionContext
 from kvorum.node.apply.mvcc.database import RELEASED_NAMES_FORMAT, Database
@@ -66,7 +66,7 @@ class ReleasedStore:
         if error := common_names_error(texts):
             raise ApiError(Status(Code.INVALID_ARGUMENT, f"kvorum: {error}"))
         lacking = self._members_lacking_support()
-        require(not lacking, f'capability "{RELEASED_NAMES.name}" requires an upgrade of {lacking}')
+        require(not lacking, f'capability "{RELEASED_NAMES.name}" {NEEDS_UPGRADE} {lacking}')
         for name in request.lift:
             if name in self.list.entries:
                 self._remove(name)
