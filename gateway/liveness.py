@@ -49,7 +49,8 @@ class _Link:
         self._readers[sock.fileno()] = partial(_read, sock, on_input)
 
     def close(self) -> None:
-        sock, self.sock = self.sock, None
+        sock = self.sock
+        self.sock = None
         self.deadline_s = math.inf
         if sock is not None:
             if self._readers.pop(sock.fileno(), None) is not None:

@@ -211,7 +211,8 @@ def _serve(
             local_member_id=f"{identity.member_id:x}",
             cluster_id=f"{identity.cluster_id:x}",
         )
-        on_ready, on_stopping = partial(notify_ready, environ, log), partial(notify_stopping, environ, log)
+        on_ready = partial(notify_ready, environ, log)
+        on_stopping = partial(notify_stopping, environ, log)
         # After that finding, the wait above ends only once a registered URL has reached this member.
         is_confirmed = last_run is not None and last_run.finding.problem is Problem.OTHER_ADDRESS
         return supervisor(

@@ -32,7 +32,8 @@ def tls_hint(error: str, prefix: str = "", flags: Sequence[str] = ("cacert", "ce
     prefix = prefix or _prefix_of(error)
     endpoints, tls = _clusters.get(prefix, ((), None))
     ca, cert, key = (f"--{prefix}{flag}" for flag in flags)
-    error, identity = error.lower(), f"{cert} and {key}"
+    error = error.lower()
+    identity = f"{cert} and {key}"
     if "certificate is not valid for" in error:
         return ""  # the error has the remedy
     if " alert " in error:  # with TLS 1.3 it arrives after the handshake, and so without advice

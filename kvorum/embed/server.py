@@ -176,7 +176,8 @@ class Server:
 
     def kill(self) -> None:
         """Kills all processes of the member with SIGKILL, as in a crash. Does nothing if it is not running."""
-        group, self._group = self._group, None
+        group = self._group
+        self._group = None
         if group is not None:
             group.kill()
 

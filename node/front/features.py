@@ -45,7 +45,9 @@ class Features:
     """At shutdown, the shell runs `before_drain`, waits for the calls in flight, and runs `after_drain`."""
 
     def __init__(self, front: Front) -> None:
-        self._front, self._config, self._runtime = front, front.child.config, front.runtime
+        self._front = front
+        self._config = front.child.config
+        self._runtime = front.runtime
         self.before_drain: list[Callable[[], None]] = []
         self.after_drain: list[Callable[[], Awaitable[None] | None]] = []
         self.auditor: Auditor | None = None

@@ -199,20 +199,24 @@ class WaitingMember:
         self.identity = identity
 
     def status(self) -> JoinStatus:
-        settings, state = self._settings, self._state
+        settings = self._settings
+        state = self._state
         if isinstance(state, UnknownData):
             raise retryable(state.reason)
         status = JoinStatus(name=settings.name, peer_urls=settings.peer_urls, listed_urls=settings.listed_urls)
-        status.instance, status.can_restore = self._instance, True
+        status.instance = self._instance
+        status.can_restore = True
         if isinstance(state, Candidate) and self.identity is None:
-            status.id, status.agreed_cluster_id = state.id, state.agreed_cluster_id
+            status.id = state.id
+            status.agreed_cluster_id = state.agreed_cluster_id
             status.enables_auth = settings.enables_auth
             if settings.read_etcd_copy:
                 status.MergeFrom(JoinStatus(replaces_etcd=True, etcd=settings.read_etcd_copy()))
         else:
             identity = self.identity if isinstance(state, Candidate) else state.identity
             assert identity is not None
-            status.id, status.cluster_id = identity.member_id, identity.cluster_id
+            status.id = identity.member_id
+            status.cluster_id = identity.cluster_id
         return status
 
     def on_peer_connected(self, cluster_id: int, member_id: int = 0) -> None:
@@ -227,7 +231,8 @@ class WaitingMember:
 
     def poll(self) -> Steps[None]:
         """Queries the other members, and takes the next step if one is possible."""
-        state, (_, own_urls, listed_urls, known, *_) = self._state, self._settings
+        state = self._state
+        (_, own_urls, listed_urls, known, *_) = self._settings
         statuses, failures = yield from _query(sorted({*listed_urls, *known.urls}.difference(own_urls)))
         # An address that is not listed may have a new owner.
         statuses = {
@@ -254,7 +259,8 @@ class WaitingMember:
     def _confirm_address(self, state: OtherAddress, statuses: Statuses) -> Steps[str]:
         """Calls the registered URLs, which may reach this member under another name, or the original of its disk."""
         identity = state.identity
-        member_id, cluster_id = identity.member_id, identity.cluster_id
+        member_id = identity.member_id
+        cluster_id = identity.cluster_id
         owners = (yield from _query(state.registered_urls))[0].values()
         if self.identity is not None or any(owner.instance == self._instance for owner in owners):
             self.identity = identity
@@ -283,7 +289,8 @@ class WaitingMember:
         return _describe_problem(self._state)
 
     def _poll_with_data(self, old: OldData, statuses: Statuses, failures: str) -> Steps[str]:
-        member_id, cluster_id = old.identity.member_id, old.identity.cluster_id
+        member_id = old.identity.member_id
+        cluster_id = old.identity.cluster_id
         statuses = {url: status for url, status in statuses.items() if status.cluster_id == cluster_id}
         if old.damage and any(_confirms_removal(member_id, status) for status in statuses.values()):
             # The data may become usable again, as when its WAL's volume returns.
@@ -293,7 +300,9 @@ class WaitingMember:
             return obstacle
         if not any(_confirms_removal(member_id, status) and self._added_member(status) for status in statuses.values()):
             request = self._request(cluster_id, member_id)
-            request.has_data, request.damage, request.has_served = True, old.damage, old.has_served
+            request.has_data = True
+            request.damage = old.damage
+            request.has_served = old.has_served
             response = yield from _request_leader(request, statuses, failures)
             if response.result != JoinResponse.DISCARD:
                 return response.reason
@@ -411,7 +420,8 @@ class WaitingMember:
         It calls itself like any other member, which also checks its own address.
         """
         self._candidate()
-        listed_urls, known = self._settings.listed_urls, self._settings.known
+        listed_urls = self._settings.listed_urls
+        known = self._settings.known
         if unlisted_urls := sorted(set(known.urls).difference(listed_urls)):
             for url, status in (yield from _query(unlisted_urls))[0].items():
                 if status.cluster_id == known.cluster_id:
@@ -424,7 +434,8 @@ class WaitingMember:
         return sorted(statuses.values(), key=lambda status: status.id)
 
     def _check_init(self, statuses: Statuses, failures: str) -> None:
-        candidate, listed_urls = self._candidate(), self._settings.listed_urls
+        candidate = self._candidate()
+        listed_urls = self._settings.listed_urls
         for url, status in statuses.items():
             if status.cluster_id and status.cluster_id == candidate.agreed_cluster_id:
                 raise retryable("the cluster is starting")

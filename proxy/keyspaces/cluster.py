@@ -99,7 +99,8 @@ class Cluster:
             upstream = _ClusterUpstream(Endpoints(entry.endpoints, random.choice), options, logger)
             operator = Operator(upstream, entry.name, logger, as_proxy=config.has_credentials)
             operator.check = _ROOT_CHECK
-        self.operator, self.upstream = operator, operator.upstream
+        self.operator = operator
+        self.upstream = operator.upstream
         self._core: OwnCore = operator
         """Makes the polls."""
         if config.has_credentials and not self._reads_catalog:  # a login that serves the registration may not be root
@@ -187,13 +188,17 @@ class Cluster:
             await self.upstream.close()
 
     async def poll_forever(self) -> None:
-        due_at, backoff_s, lacks_login = 0.0, POLL_BACKOFF.first_s, False
+        due_at = 0.0
+        backoff_s = POLL_BACKOFF.first_s
+        lacks_login = False
         while True:
-            names, self._urgent = self._urgent, set()
+            names = self._urgent
+            self._urgent = set()
             self._wake.clear()
             was_current = self.read_after == self.upstream.interruptions
             if not (names and was_current and self.has_been_read) or self._loop.time() >= due_at:
-                names, due_at = set(), self._loop.time() + POLL_S
+                names = set()
+                due_at = self._loop.time() + POLL_S
             started_at = self._loop.time()
             error = await self._poll(names)
             was_read = self.has_been_read
@@ -202,7 +207,8 @@ class Cluster:
             if names:
                 self._polled_at |= dict.fromkeys(names, started_at)
             else:
-                self._all_polled_at, self._polled_at = started_at, {}
+                self._all_polled_at = started_at
+                self._polled_at = {}
                 # Without credentials, the login is optional for the default keyspace, and no wait would supply it.
                 lacks_login = not self._has_credentials and (is_login_error(error) or (lacks_login and bool(error)))
                 if error in ("", keyspaces.UNSUPPORTED) or lacks_login:
@@ -216,7 +222,8 @@ class Cluster:
     async def _share_forever(self) -> None:
         """Runs beside the polls, so that an election delays neither."""
         await self._has_rate_limits.wait()
-        due_at, last_error = 0.0, ""
+        due_at = 0.0
+        last_error = ""
         while True:
             self._share_wake.clear()
             only_urgent = self._loop.time() < due_at

@@ -128,7 +128,8 @@ class Proxy:
             self.services.scanner.tls_context = self._listen_tls.usable
         if worker.namespaces is not None:
             for server in (self.server, self._metrics_server):
-                server.denial_of, server.on_denied = self.services.callers.denial_of, self.services.denials.report
+                server.denial_of = self.services.callers.denial_of
+                server.on_denied = self.services.denials.report
             self.services.callers.check_clients = self._check_clients
 
     # Lifecycle.
@@ -226,7 +227,8 @@ class Proxy:
             self._metrics_server.check_clients()
 
     def _status(self) -> ServerProcess:
-        credential, config = self._credential.current(), self._config
+        credential = self._credential.current()
+        config = self._config
         return ServerProcess(
             name=credential.name,
             address=config.address,
@@ -264,7 +266,8 @@ class Proxy:
         return self._keyspaces.dispatcher.has_started and any(prober.is_ready for prober in self._keyspaces.probers)
 
     def _build_console(self, pages: HttpRoutes, limits: ServerLimits) -> ConsoleHttp:
-        services, now = self.services, self._loop.time
+        services = self.services
+        now = self._loop.time
         self._gateway = JsonGateway(
             unary=services.unary,
             streams=services.streams,
@@ -279,7 +282,8 @@ class Proxy:
         return ConsoleHttp(access, pages, self._gateway, usage, has_tenants=self._worker.namespaces is not None)
 
     def _http_access(self) -> HttpAccess:
-        config, callers = self._worker.config, self.services.callers
+        config = self._worker.config
+        callers = self.services.callers
         is_in_flags = one_of((config.listen_addr, config.advertise_client_url, *config.cors))
         return HttpAccess(
             cors=config.cors,
@@ -376,7 +380,8 @@ def _tick(collector: Collector, fd_monitor: FdMonitor, pool: MemoryPool, delay: 
 
 async def _run(worker: WorkerContext, logger: Logger, control: Control) -> None:
     loop = asyncio.get_running_loop()
-    stopped, drained = asyncio.Event(), asyncio.Event()
+    stopped = asyncio.Event()
+    drained = asyncio.Event()
     failures: list[BaseException] = []
 
     def on_unhandled(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

@@ -39,7 +39,10 @@ class LogFormat(StrEnum):
 LEVELS: Final = {**{level.name.lower(): level for level in Level}, "warning": Level.WARN, "": Level.INFO}
 """Keyed by --log-level value."""
 
-DEFAULT, STDERR, STDOUT, JOURNAL = "default", "stderr", "stdout", "systemd/journal"
+DEFAULT = "default"
+STDERR = "stderr"
+STDOUT = "stdout"
+JOURNAL = "systemd/journal"
 """Names of outputs that are not files; `default` is standard error."""
 
 

@@ -107,7 +107,9 @@ class _Watch:
     """A stream with a single watch, which is read only as fast as the browser reads."""
 
     def __init__(self, stream: ReplyStream, core: Callable[[], Core], spawn: Callable[..., asyncio.Task[None]]) -> None:
-        self._stream, self._core, self._spawn = stream, core, spawn
+        self._stream = stream
+        self._core = core
+        self._spawn = spawn
         self._task: asyncio.Task[None] | None = None
         self._writable = asyncio.Event()
 

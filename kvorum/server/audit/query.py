@@ -96,7 +96,8 @@ def _is_selected(op: Line, ranges: Sequence[tuple[bytes, bytes]], includes_reads
     """Returns whether an op has touched any of the ranges."""
     if op.get("deleted") == 0 or (op["op"] == "get" and not includes_reads):
         return False
-    key, end = unescape(op["key"]), unescape(op.get("range_end", ""))
+    key = unescape(op["key"])
+    end = unescape(op.get("range_end", ""))
     if op.get("truncated") and end != FROM_KEY:  # the widest range that it may have been
         end = end_of_prefix(end or key)
     return any(overlap(key, end, *wanted) for wanted in ranges)
@@ -123,7 +124,8 @@ def _identity(line: Line) -> tuple[Hashable, float] | None:
     """
     if "request_bytes" not in line:
         return None
-    keyspace, method = line.get("keyspace"), line["method"]
+    keyspace = line.get("keyspace")
+    method = line["method"]
     ops = line.get("ops", ())
     # A delete of nothing has the revision of the last write, which may be another client's delete of the same key.
     write = next((op for op in ops if op["op"] != "get" and (op.get("deleted") != 0 or method == "Unlock")), None)
@@ -181,7 +183,9 @@ class _Joiner:
 
     def _take(self, slot: Hashable, wanted: Entry, skew_s: float) -> Entry | None:
         """Removes and returns the oldest counterpart within `skew_s` that does not name another user, if any."""
-        candidates, time_s, user = self._unjoined.get(slot), wanted.time_s, wanted.line.get("user")
+        candidates = self._unjoined.get(slot)
+        time_s = wanted.time_s
+        user = wanted.line.get("user")
         if candidates is None:
             return None
         while candidates and candidates[0].time_s < time_s - skew_s:

@@ -60,7 +60,8 @@ def read_entries(file: io.BufferedReader, warn: Callable[[str], None]) -> Iterat
                     entries = [_parse(_LINE_START + rest) for rest in raw.split(_LINE_START)[1:]]
                 for entry in entries:
                     if entry is None:
-                        skipped, first_skipped = skipped + 1, first_skipped or number
+                        skipped = skipped + 1
+                        first_skipped = first_skipped or number
                         is_foreign = is_foreign or not raw.startswith(_LINE_START[: len(raw)])
                     else:
                         has_entries = True

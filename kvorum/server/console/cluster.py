@@ -139,7 +139,8 @@ class ClusterView:
         if self._respond_timer is not None:
             self._respond_timer.cancel()
             self._respond_timer = None
-        waiting, self._waiting = self._waiting, []
+        waiting = self._waiting
+        self._waiting = []
         for since, on_done in waiting:
             on_done(self._render_page(since))
 

@@ -194,7 +194,8 @@ class JsonCall(GatewayCall[UnaryRoute], ServerCall):
         if self._responded:
             return
         self._objects.feed(chunk)
-        size_bytes, settings = self._objects.buffered_bytes, self._settings
+        size_bytes = self._objects.buffered_bytes
+        settings = self._settings
         if size_bytes > settings.max_json_bytes:
             self.fail(*too_large_status(size_bytes, settings.message_bytes))
         elif size_bytes > COUNTED_REQUEST_BYTES:
@@ -305,7 +306,8 @@ class JsonCall(GatewayCall[UnaryRoute], ServerCall):
                 on_cancel()
 
     def _respond(self, body: bytes) -> None:
-        request, exchange = self._request, self._request.exchange
+        request = self._request
+        exchange = self._request.exchange
         self._settings.bodies.hold(exchange, ())
         if len(body) <= LARGE_BODY_BYTES:
             request.respond(200, REPLY_HEADERS, body)

@@ -36,7 +36,8 @@ class _Object:
         if is_array and name == self.open_array:
             return b","
         separator = b"]," if self.open_array else b"," if self.has_fields else b""
-        self.has_fields, self.open_array = True, name if is_array else ""
+        self.has_fields = True
+        self.open_array = name if is_array else ""
         return b'%b"%b":%b' % (separator, name.encode(), b"[" if is_array else b"")
 
 
@@ -52,7 +53,8 @@ class Transcoder:
         self._open: list[_Object] = []
 
     def feed(self, piece: bytes | memoryview) -> bytes:
-        data, offset = self._rest + piece, 0
+        data = self._rest + piece
+        offset = 0
         out: list[bytes] = []
         while (after := self._step(data, offset, out)) is not None:
             offset = after
@@ -124,7 +126,8 @@ class JsonWriter:
 
     def write(self, framed: bytes | memoryview) -> None:
         """Output up to `LARGE_BODY_BYTES` becomes one HTTP chunk, because some clients parse each chunk alone."""
-        is_idle, size_bytes = not self._pieces, len(framed)
+        is_idle = not self._pieces
+        size_bytes = len(framed)
         self.queued_bytes += size_bytes
         self.largest_bytes = max(self.largest_bytes, size_bytes)
         if size_bytes <= LARGE_BODY_BYTES:

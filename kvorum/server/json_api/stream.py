@@ -115,7 +115,8 @@ class BodyStream(GatewayCall[StreamRoute]):
     def _on_writable(self) -> None:
         if self._writer is not None or not self._exchange.writable:
             return
-        callback, self._on_piece_writable = self._on_piece_writable, None
+        callback = self._on_piece_writable
+        self._on_piece_writable = None
         if callback is not None:
             callback()
         elif self._handler is not None and self._held is None:

@@ -198,7 +198,9 @@ class Client:
     def _attempt(
         self, endpoint: Endpoint, request: Request, deadline: float | None, on_waiting: Callable[[int], None] | None
     ) -> Response:
-        body, headers, settings = request.body, dict(self._headers), self.settings
+        body = request.body
+        headers = dict(self._headers)
+        settings = self.settings
         if body is not None:
             headers["Content-Type"] = "application/" + ("json" if request.form is None else "x-www-form-urlencoded")
         self._trace(endpoint, request)
@@ -209,7 +211,8 @@ class Client:
             sock.settimeout(None if has_no_timeout else _remaining_s(deadline, settings.header_timeout_s))
             is_open = _send(connection, request.method, endpoint.base + request.target, body, headers)
             with connection.getresponse() as http_response:
-                status, index = http_response.status, int(http_response.getheader("X-Etcd-Index", "0"))
+                status = http_response.status
+                index = int(http_response.getheader("X-Etcd-Index", "0"))
                 cluster_id = http_response.getheader("X-Etcd-Cluster-Id", "")
                 if on_waiting is not None and status == 200:
                     is_waiting = True

@@ -34,7 +34,8 @@ class InvalidResponse(V2Error):
 
 class KeysError(V2Error):
     def __init__(self, data: Any) -> None:
-        self.code, self.index = json_field(data, "errorCode", 0), json_field(data, "index", 0)
+        self.code = json_field(data, "errorCode", 0)
+        self.index = json_field(data, "index", 0)
         self.cause = json_field(data, "cause", "")
         if not self.code:  # an error of the other routes, or of a proxy
             raise V2Error(json_field(data, "message", "") or InvalidResponse())
@@ -124,7 +125,8 @@ class Response(NamedTuple):
         data = self.json()
         if self.status not in (200, 201):
             raise KeysError(data)
-        action, previous = json_field(data, "action", ""), data.get("prevNode")
+        action = json_field(data, "action", "")
+        previous = data.get("prevNode")
         try:
             return Event(
                 action,

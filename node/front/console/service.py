@@ -54,7 +54,8 @@ class ConsoleService:
     def __init__(
         self, config: Config, member: Member, view: LocalMemberView, call_later: CallLater, clients: ClientsService
     ) -> None:
-        self._member, self._clients = member, clients
+        self._member = member
+        self._clients = clients
         self._call_later = call_later
         expiries = CertificateExpiries(view.tls_files(), SideThread(asyncio.get_running_loop()).run, member.calls.now)
         self._reporter = Reporter(member.member_id, config.name, view.gather_states, expiries.latest)
@@ -71,7 +72,8 @@ class ConsoleService:
 
     def authorize(self, request: Request, op: Op, on_allowed: Callable[[], None]) -> None:
         """See `Authorize`."""
-        member, reject = self._member, partial(respond_with_error, request)
+        member = self._member
+        reject = partial(respond_with_error, request)
         resolve_user(member, http_caller(request), lambda user: authorize(member, user, op, b"", on_allowed, reject))
 
     def _get_page(self, since: float, token: str, on_done: Callable[[bytes], None]) -> None:

@@ -51,7 +51,8 @@ def seal(name: str, data: bytes, keys: Keys | None) -> bytes:
     if keys is None:
         header = _HEADER.pack(MAGIC, FORMAT, _UNENCRYPTED)
     else:
-        secret, salt = keys.secrets[0], os.urandom(_SALT_BYTES)
+        secret = keys.secrets[0]
+        salt = os.urandom(_SALT_BYTES)
         header = _HEADER.pack(MAGIC, FORMAT, _AES_256_GCM) + key_id_of(secret) + salt
         body = _cipher(secret, salt).encrypt(_NONCE, body, header + name.encode())
     return b"".join((header, body, _checksum(name, header, body)))
