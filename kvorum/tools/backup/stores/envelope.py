@@ -15,12 +15,13 @@ import hmac
 import os
 import struct
 import zlib
-from compression import zstd
+from importlib import import_module
 from typing import Final
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from kvorum.base.runtime.exit import missing_package_message
 from kvorum.tools.backup.interfaces import BackupError, DamagedObject, WrongKey
 from kvorum.tools.backup.stores.keys import Keys
 
@@ -37,17 +38,26 @@ _CHECKSUM: Final = struct.Struct(">I")
 _KEY_ID_BYTES: Final = 8
 _SALT_BYTES: Final = 32
 _NONCE: Final = bytes(12)  # each subkey encrypts once
-_COMPRESSION: Final[dict[int, int]] = {
-    zstd.CompressionParameter.compression_level: 1,
-    zstd.CompressionParameter.checksum_flag: 1,
-}
+_COMPRESSION_LEVEL: Final = 1
+
+
+def require_compression() -> None:
+    """Raises BackupError if this build of Python lacks zstd.
+
+    Only the functions that use that module import it, because the installer and the restore of a snapshot load this
+    one, and must work without it.
+    """
+    try:
+        import_module("compression.zstd")
+    except ImportError:
+        raise BackupError(missing_package_message("_zstd")) from None
 
 
 def seal(name: str, data: bytes, keys: Keys | None) -> bytes:
     """Returns the bytes to store under `name`. With keys, they differ from call to call."""
     if len(data) > MAX_DATA_BYTES:
         raise BackupError(f"the backup's object {name} would be larger than {MAX_DATA_BYTES >> 20} MiB")
-    body = zstd.compress(data, options=_COMPRESSION)
+    body = _compress(data)
     if keys is None:
         header = _HEADER.pack(MAGIC, FORMAT, _UNENCRYPTED)
     else:
@@ -107,8 +117,20 @@ def _decrypt(name: str, content: memoryview, keys: Keys | None) -> bytes:
         raise DamagedObject(name, "authentication failed; it was altered or renamed") from None
 
 
+def _compress(data: bytes) -> bytes:
+    from compression import zstd
+
+    options: dict[int, int] = {
+        zstd.CompressionParameter.compression_level: _COMPRESSION_LEVEL,
+        zstd.CompressionParameter.checksum_flag: 1,
+    }
+    return zstd.compress(data, options=options)
+
+
 def _decompress(name: str, frame: bytes | memoryview) -> bytes:
     """Returns the data of exactly one frame, which must state its size. Raises DamagedObject."""
+    from compression import zstd
+
     try:
         size_bytes = zstd.get_frame_info(frame).decompressed_size
         if size_bytes is None or size_bytes > MAX_DATA_BYTES:

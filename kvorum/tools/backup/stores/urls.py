@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 from kvorum.tools.backup.interfaces import BackupError, ObjectStore
 from kvorum.tools.backup.stores.directory import DirectoryStore
+from kvorum.tools.backup.stores.envelope import require_compression
 
 AZURE_SCHEMES: Final = ("az", "azure", "abfs", "abfss", "adl")
 # obstore's `memory` would lose the backup, and its plain `http` has no conditional put.
@@ -25,6 +26,7 @@ _REMOTE: Final = re.compile(r"[^/\\:]+@[^/\\]+:|(?:[^/\\:]{2,}|\[[^/]+\]):[/~]")
 
 def open_store(url: str, *, create: bool) -> ObjectStore:
     """Opens a directory (a path or `file://`) or a bucket. `create` makes a missing directory. Raises BackupError."""
+    require_compression()
     if (directory := directory_of(url)) is not None:
         return DirectoryStore(directory, create=create)
     scheme, _, rest = url.partition(":")
