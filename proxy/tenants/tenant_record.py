@@ -21,8 +21,12 @@ class TenantRecord:
 
 
 def record_path(data_dir: str, namespaces_file: str) -> Path:
-    """Returns the path of the record. Each namespaces file has its own, because proxies may share a data directory."""
-    digest = hashlib.sha256(os.fsencode(Path(namespaces_file).absolute())).hexdigest()
+    """Returns the path of the record. Each namespaces file has its own, because proxies may share a data directory.
+
+    Links are not resolved, because a ConfigMap or a deployment tool gives each version of the file a new target.
+    """
+    absolute_name = os.path.abspath(namespaces_file)  # noqa: PTH100 - Path.absolute keeps `..`
+    digest = hashlib.sha256(os.fsencode(absolute_name)).hexdigest()
     return Path(data_dir, f"tenants-{digest[:16]}.json").absolute()
 
 

@@ -194,3 +194,11 @@ def test_reader_gives_up_on_a_digest_that_never_matches():
 
     with pytest.raises(ValueError, match="faster than they can be read"):
         asyncio.run(read_released(call, ReleasedList()))
+
+
+@pytest.mark.parametrize("spelling", ["tenants.yaml", "./tenants.yaml", "../etc/tenants.yaml"])
+def test_each_spelling_of_a_file_s_path_finds_its_record(spelling, tmp_path, monkeypatch):
+    directory = tmp_path.resolve() / "etc"
+    directory.mkdir()
+    monkeypatch.chdir(directory)
+    assert record_path("data", spelling) == record_path("data", str(directory / "tenants.yaml"))
