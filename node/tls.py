@@ -47,7 +47,7 @@ def reloading_server_context(tls: ListenerTls, log: Logger) -> Reloadable[ssl.SS
     return Reloadable(files, lambda: server_context(tls), log)
 
 
-def reloading_client_context(tls: PeerTls, log: Logger) -> ssl.SSLContext:
+def reloading_client_context(tls: PeerTls, log: Logger) -> ReloadingContext:
     """As `client_context`, reloaded for new connections, which fail until the files have loaded once."""
     files = (tls.client_cert_file, tls.client_key_file, tls.trusted_ca_file, tls.crl_file)
     return ReloadingContext(Reloadable(files, lambda: client_context(tls), log))

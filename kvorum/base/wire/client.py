@@ -135,6 +135,10 @@ class Channel:
     def message_mark(self) -> int:
         return 0 if self._protocol is None else self._protocol.connection.message_mark
 
+    def tls_session(self) -> ssl.SSLObject | None:
+        """Returns the session of the connection for new calls, if there is one and it has TLS."""
+        return None if self._protocol is None else self._protocol.tls_session()
+
     def upload_state(self) -> tuple[int, int]:
         return (0, 0) if self._protocol is None else self._protocol.upload_state()
 

@@ -23,6 +23,7 @@ from kvorum.base.wire.client import Channel
 from kvorum.base.wire.grpc.calls import ClientStream
 from kvorum.base.wire.grpc.codec import Metadata, pack_prefix
 from kvorum.base.wire.limits import KIB, MIB
+from kvorum.base.wire.tls.contexts import revocation_of
 from kvorum.errors import Code
 from kvorum.node.identity import MEMBER_REMOVED
 from kvorum.node.links.stats import Histogram, histogram
@@ -196,6 +197,12 @@ class Peer:
             if self._timer is not None:
                 self._timer.cancel()
             self.connect()
+
+    def disconnect_if_revoked(self, revoked: frozenset[int]) -> None:
+        """Drops the connection if the peer's certificate has one of these serial numbers. TLS checks that only once."""
+        session = None if self._channel is None else self._channel.tls_session()
+        if session is not None and (reason := revocation_of(session, revoked)):
+            self.on_lost(Code.UNAVAILABLE, reason)
 
     def close(self) -> None:
         self._disconnect()

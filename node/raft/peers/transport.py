@@ -22,6 +22,7 @@ from kvorum.base.wire.accepted_protocol import AcceptedProtocol
 from kvorum.base.wire.client import Channel
 from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.base.wire.server import CLOSED_FOR_VIOLATION, Server
+from kvorum.base.wire.tls.contexts import crl_of
 from kvorum.base.wire.tls.guard import Certificate
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.base.wire.transport.connection_info import peer_of
@@ -375,11 +376,21 @@ class PeerTransport:
 
     def _probe(self) -> None:
         self._timer = self.loop.call_later(PROBE_INTERVAL_S, self._probe)
+        revoked = self._revoked_serials()
         for peer in self._peers.values():
+            if revoked:
+                peer.disconnect_if_revoked(revoked)
             peer.probe(self._on_clock)
             is_one_way = peer.state is PeerState.CONNECTED and not self._incoming.has_stream(peer.member)
             if is_one_way and peer.sent_metadata.get(URLS) != self.metadata(peer.member).get(URLS):
                 peer.on_lost(Code.UNAVAILABLE, "reconnecting to send this member's new peer URLs")
+
+    def _revoked_serials(self) -> frozenset[int] | None:
+        """Returns the current peer CRL, if any. The listener applies it only to the connections that peers open."""
+        if self._tls is None or self._outgoing_tls is None or not self._tls.crl_file:
+            return None
+        context = self._outgoing_tls.contexts.usable()
+        return None if context is None else crl_of(context)
 
     def _on_clock(self, peer: Peer, drift_s: float, round_trip_s: float) -> None:
         if self._v2_stats is not None:

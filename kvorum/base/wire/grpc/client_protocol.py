@@ -124,6 +124,9 @@ class ClientProtocol(asyncio.Protocol):
         self.connection.retire()
         self.write()
 
+    def tls_session(self) -> ssl.SSLObject | None:
+        return None if self._transport is None else self._transport.get_extra_info("ssl_object")
+
     def abort(self, reason: str | None = None) -> None:
         """Aborts the connection; its calls fail with `reason`, if given."""
         if reason is not None:

@@ -11,6 +11,7 @@ import pytest
 
 from kvorum.base.wire.tls.guard import Certificate, PeerPolicy
 from kvorum.node.config import PeerTls, TlsVersion
+from kvorum.node.raft.peers import transport
 from kvorum.node.raft.peers.tls import address_mismatch
 from kvorum.node.tls import client_context, server_context
 from tests.node.raft.peers.certificates import Authority, Files, settings
@@ -19,6 +20,7 @@ from tests.waiting import DEADLINE_S, poll_until
 
 REJECTED = "rejected connection on peer endpoint"
 NOT_CONNECTED = "cannot connect to a peer"
+LOST = "lost the connection to a peer"
 
 
 @pytest.fixture(scope="module")
@@ -359,6 +361,31 @@ def test_revoked_certificate_is_rejected_by_listener_and_dialer(
         assert line["error"].endswith(" is revoked")
         m1, _ = await assert_cannot_connect(strict, revoked_tls)
         assert m1.recorder.logged(NOT_CONNECTED)[0]["error"].endswith(" is revoked")
+
+    run(test)
+
+
+@pytest.mark.slow
+def test_new_crl_stops_the_entries_to_only_the_peer_that_it_revokes(
+    member: Files, trusted_ca: Authority, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport, "PROBE_INTERVAL_S", 0.01)
+    crl = tmp_path / "revoked.pem"
+    crl.write_bytes(trusted_ca.revoked())
+    stolen = trusted_ca.certificate("stolen")
+
+    async def test() -> None:
+        m1 = TestMember(1, [Endpoint.tcp("https")], tls=settings(member, trusted_ca, crl_file=str(crl)))
+        m2 = TestMember(2, [Endpoint.tcp("https")], tls=settings(member, trusted_ca))
+        m3 = TestMember(3, [Endpoint.tcp("https")], tls=settings(stolen, trusted_ca))
+        await start_connected(m1, m2, m3)
+        crl.write_bytes(trusted_ca.revoked(stolen.certificate))
+        await poll_until(lambda: any(line["error"].endswith(" is revoked") for line in m1.recorder.logged(LOST)))
+        assert not m1.connected(m3)
+        m1.transport.send([append(1, 3, 0, b"secret"), append(1, 2, 0, b"secret")])
+        await poll_until(lambda: bool(m2.recorder.messages))
+        assert not m3.recorder.messages
+        await close(m1, m2, m3)
 
     run(test)
 
