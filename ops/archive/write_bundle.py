@@ -21,6 +21,7 @@ else:
 
 ROOTS: Final = (
     "kvorum.base.cli.main",
+    "kvorum.base.durations",
     "kvorum.base.wire.tls",
     "kvorum.client.blocking.client",
     "kvorum.ctl.client_tls",

@@ -54,7 +54,8 @@ def test_member_and_its_children_ignore_the_hosts_python_and_a_removed_link(root
         with serving([link / "bin/kvorum", *flags], host):
             host["env"] |= {f"KVORUMCTL_{name}": value for name, value in client.items()}
             wait_for(lambda: subprocess.run([*ctl, "cluster", "init"], **host).returncode == 0)
-            assert modules_outside_the_bundle(root, "get", "a", **host) <= BEFORE_THE_BUNDLE
+            variables = {f"KVORUMCTL_{name}": value for name, value in client.items()}
+            assert modules_outside_the_bundle(root, "get", "a", cwd=tmp_path, env=variables) <= BEFORE_THE_BUNDLE
             link.unlink()
             variables = run([*ctl, "lock", "name", "/usr/bin/env"], **host).stdout.splitlines()
             assert {f"{name}={value}" for name, value in host["env"].items()} <= set(variables)
