@@ -122,16 +122,24 @@ def test_stream_pauses_after_a_slice_until_its_turn(run):
 
 
 @pytest.mark.parametrize(
-    ("waited_s", "is_lock", "is_sent"), [(0.4, True, True), (0.6, True, False), (0.6, False, True)]
+    ("turns_s", "is_lock", "is_sent"),
+    [
+        ((0.2, 0.4), True, True),
+        ((0.2, 0.4, 0.6), True, False),
+        ((0.2, 0.4, 0.6), False, True),
+        ((0.6,), True, True),  # a pause
+    ],
 )
-def test_lock_attempt_that_has_waited_for_half_of_its_timeout_is_rejected(run, waited_s, is_lock, is_sent):
+def test_lock_attempt_that_has_waited_for_half_of_its_timeout_is_rejected(run, turns_s, is_lock, is_sent):
     txn = next(protocol.lock(b"name", 1)) if is_lock else TxnRequest(success=[{"request_put": {"key": b"k"}}])
+    message = txn.SerializeToString()
 
     async def scenario(world):
-        world.start(b"first")
-        world.start(txn.SerializeToString(), 1, methods.TXN)
-        world.time = waited_s
-        world.sent[b"first"][0](0, "", b"")
-        assert (len(world.sent), len(world.rejections)) == (1 + is_sent, not is_sent)
+        for _ in range(1 + len(turns_s)):
+            world.start(message, 1, methods.TXN)
+        for turn_s in turns_s:
+            world.time = turn_s
+            world.sent.pop(message)[0](0, "", b"")
+        assert (message in world.sent, len(world.rejections)) == (is_sent, not is_sent)
 
     run(scenario)

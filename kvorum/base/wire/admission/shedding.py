@@ -39,6 +39,9 @@ FIRST_ATTEMPT_DELAY: Final = 1 / 2
 MAX_ATTEMPT_DELAY: Final = 1 / 8
 """The part of its timeout for which a lock attempt may have waited: at first, and during an overload."""
 
+MIN_PAUSE: Final = 1 / 4
+"""A server has paused if an attempt has waited for this part of its timeout, and no other has had its turn."""
+
 BACKLOG_READ_BYTES: Final = 4 << 10
 """A server is not keeping up with a connection if it reads this much at once, and still leaves input unread."""
 
@@ -94,22 +97,37 @@ class AttemptShedder:
     It cannot wait until attempts expire. A client follows each of those with a release, and those releases alone can
     keep a server overloaded. Shedding lasts until nothing has been rejected for a timeout. Immediate retries would
     sustain it, so it also ends after FIRST_SHEDDING, or after twice as long each time that the overload returns.
+
+    A pause, such as a stalled process or disk, is no evidence of an overload. An attempt that has waited through one
+    is judged by its delay and its timeout without that pause.
     """
 
     _max_shedding: float = FIRST_SHEDDING
     _sheds_since: float = -inf
     _sheds_until: float = -inf
+    _decided_at: float = -inf
+    _pause_start: float = -inf
+    _pause_end: float = -inf
 
     def admits(self, timeout_s: float, delay_s: float, now: float) -> bool:
         is_shedding = now < self._sheds_until
-        if delay_s < (MAX_ATTEMPT_DELAY if is_shedding else FIRST_ATTEMPT_DELAY) * timeout_s:
+        has_returned = now - self._sheds_until < MEMORY * timeout_s
+        paused_s = 0.0 if has_returned else self._measure_pause(timeout_s, now - delay_s, now)
+        self._decided_at = now
+        if delay_s - paused_s < (MAX_ATTEMPT_DELAY if is_shedding else FIRST_ATTEMPT_DELAY) * (timeout_s - paused_s):
             return True
         if not is_shedding:
-            has_returned = now - self._sheds_until < MEMORY * timeout_s
             self._max_shedding = min(MAX_SHEDDING, 2 * self._max_shedding) if has_returned else FIRST_SHEDDING
             self._sheds_since = now
         self._sheds_until = min(now + timeout_s, self._sheds_since + self._max_shedding * timeout_s)
         return False
+
+    def _measure_pause(self, timeout_s: float, queued_at: float, now: float) -> float:
+        """Records a pause that ends now. Returns how long an attempt has waited during the latest one."""
+        if now - max(queued_at, self._decided_at) >= MIN_PAUSE * timeout_s:
+            self._pause_start = max(queued_at, self._decided_at)
+            self._pause_end = now
+        return max(0.0, self._pause_end - max(queued_at, self._pause_start))
 
 
 class InputDelay:

@@ -263,16 +263,51 @@ def test_lock_attempts_in_an_overload_are_rejected_before_they_time_out(options)
     assert sum(at < 12 for at in run.in_time) > 0.75 * 100 * 12
 
 
-def test_shedding_of_attempts_ends_although_clients_retry_at_once():
+def shedder_with_growing_delay():
+    """It has admitted attempts with a timeout of 1 s, whose delay has grown to 0.4 s at time 0."""
     shedder = AttemptShedder()
-    assert shedder.admits(1.0, 0.4, 0.0)
+    assert all(shedder.admits(1.0, tenth / 10, (tenth - 4) / 10) for tenth in range(5))
+    return shedder
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "timeout_s", "backlog_s", "rejects"),
+    [
+        (1.0, 2.0, 0.4, False),
+        (1.0, 1.5, 0.2, False),
+        (3.0, 5.0, 0.9, False),
+        (1.0, 2.0, 0.6, True),  # over half of the time that remains
+        (1.0, 1.0, 0.1, True),
+        (2.0, 1.0, 0.1, True),
+    ],
+)
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_burst_of_attempts_is_judged_without_a_pause(has_begun, pause_s, timeout_s, backlog_s, rejects):
+    shedder = AttemptShedder()
+    if has_begun:
+        assert shedder.admits(timeout_s, 0.0, 0.0)
+    turns = [pause_s + backlog_s * index / 100 for index in range(100)]
+    admitted = [now for now in turns if shedder.admits(timeout_s, now, now)]
+    assert (admitted != turns) == rejects
+    assert all(now < timeout_s for now in admitted)
+
+
+def test_pause_does_not_excuse_attempts_that_arrive_later():
+    shedder = AttemptShedder()
+    assert shedder.admits(2.0, 1.0, 1.0)
+    assert all(shedder.admits(2.0, tenth / 10, 1 + tenth / 10) for tenth in range(10))
+    assert not shedder.admits(2.0, 1.0, 2.0)
+
+
+def test_shedding_of_attempts_ends_although_clients_retry_at_once():
+    shedder = shedder_with_growing_delay()
     assert not shedder.admits(1.0, 0.5, 0.0)
     admitted = [second for second in range(1, 40) if shedder.admits(1.0, 0.4, second / 2)]
     assert admitted == list(range(round(2 * FIRST_SHEDDING), 40))
 
 
 def test_shedding_of_attempts_lasts_longer_each_time_that_the_overload_returns():
-    shedder = AttemptShedder()
+    shedder = shedder_with_growing_delay()
     now = 0
     for expected_s in (2, 4, 8, 10, 10):
         began = now
