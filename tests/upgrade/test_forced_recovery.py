@@ -73,15 +73,20 @@ def test_restored_cluster_with_a_member_of_the_last_release_serves_with_the_defa
 
 
 def test_restored_cluster_waits_briefly_for_the_release_of_a_member_that_starts_with_it(tmp_path, snapshot):
-    with closing(Cluster(Kind.KVORUM, tmp_path, flags={"election-timeout": "3000"})) as cluster:
+    """The wait lasts one election timeout, in which a busy machine cannot compile and start the old release. So that
+    member starts first, and is suspended until the others wait."""
+    with closing(Cluster(Kind.KVORUM, tmp_path, flags={"election-timeout": "15000"})) as cluster:
         for member in cluster.members:
             assert restore(Kind.KVORUM, snapshot, member).returncode == 0
         old, *new = cluster.members
         use_source_tree(old, export_source_tree(LAST_RELEASE, tmp_path))
+        old.launch()
+        wait_until(lambda: old.log_records("became follower"), "the old member's start")
+        old.suspend()
         for member in new:
             member.launch()
         wait_until(lambda: any(member.log_records("enabled capabilities") for member in new), "a joined member")
-        old.launch()
+        old.resume()
         for member in cluster.members:
             member.wait_ready(DEADLINE_S)
         with old.client() as db:
