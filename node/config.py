@@ -182,6 +182,8 @@ class Join:
     repair_interval_s: float
     certificate_hosts: tuple[str, ...] = ()
     """Hosts that the certificates from the cluster secret name besides those of the member's URLs."""
+    restore_allowed_cn: str = ""
+    """The client besides root that may restore a cluster; "" for none. A waiting member has no users to consult."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,6 +63,8 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
     _check_data_is_kept(machine, running, config, given)
 
     values |= _place_inputs(changes, request, unit, values, old)
+    if config.join and request.client.get("cert") and own_files.RESTORE_ALLOWED_CN not in given:
+        values = own_files.allow_restore(changes, values)
     sandbox.provide(changes, MEMBER, unit, values, findings)
     outputs = files.place_outputs(changes, MEMBER, unit, values, values if is_first else given)
     settings = Settings(old, given, values, is_first)

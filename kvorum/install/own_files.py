@@ -11,6 +11,7 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from kvorum.base.cli.commands import CommandFailed
+from kvorum.base.net.certificates import common_name_in
 from kvorum.base.wire.tls.pem import load_leaf, normalize
 from kvorum.install import env_file
 from kvorum.install.changes import Changes, digest
@@ -26,6 +27,7 @@ DIGESTS: Final = f"{DIRECTORY}/digests.json"
 """Of each original when it was copied. An unchanged original must not undo the operator's own renewal of a copy."""
 ROOT_ENV: Final = f"{ROOT_CREDENTIALS}/env"
 CLIENT_FLAGS: Final = ("cacert", "cert", "key")
+RESTORE_ALLOWED_CN: Final = "restore-allowed-cn"
 
 
 def read_sources(changes: Changes) -> dict[str, str]:
@@ -90,6 +92,13 @@ def follow(changes: Changes, given: Values, client: Values, user: str) -> dict[s
     _copy_changed(changes, named, user)
     _write_map(changes, SOURCES, sources | named)
     return {name: f"{DIRECTORY}/{name}" for name in files}
+
+
+def allow_restore(changes: Changes, values: Values) -> dict[str, str]:
+    """Returns the settings with which the copy of --cert, and no earlier certificate, may restore a cluster."""
+    name = common_name_in(load_leaf(changes.read(f"{DIRECTORY}/cert") or b"").subject)
+    others = {flag: value for flag, value in values.items() if flag != RESTORE_ALLOWED_CN}
+    return others if name in ("", "root") else others | {RESTORE_ALLOWED_CN: name}
 
 
 def write_environments(changes: Changes, config: Config) -> None:

@@ -445,7 +445,7 @@ def _build_join(values: FlagValues, advertised: tuple[Url, ...]) -> Join | None:
     peer_urls = listed_peer_urls(values.texts("join"), advertised[0].is_secure)
     hosts = tuple(filter(None, map(str.strip, values.texts("certificate-hosts"))))
     interval_s = max(values.duration_s("repair-interval"), 0.0)
-    return Join(peer_urls, values.text("cluster-secret"), interval_s, hosts)
+    return Join(peer_urls, values.text("cluster-secret"), interval_s, hosts, values.text("restore-allowed-cn"))
 
 
 def _build_tracing(values: FlagValues) -> Tracing | None:

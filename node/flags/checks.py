@@ -156,6 +156,7 @@ def check_tls_versions(min_version: str, max_version: str, cipher_suites: Sequen
 _REQUIRED_FLAGS: Final = {
     "address": "join",
     "repair-interval": "join",
+    "restore-allowed-cn": "join",
     "certificate-hosts": "cluster-secret",
     "discovery-srv": "discovery-srv",
     "discovery-proxy": "discovery",

@@ -149,6 +149,13 @@ CLUSTERING: Final = (
         "With --join, the shortest time between two repairs in which a member discards damaged data (kvorum only).",
     ),
     Flag(
+        "restore-allowed-cn",
+        S,
+        "",
+        "With --join, the common name of a client certificate that may run `kvorumctl cluster init --from`, as root's "
+        "may. The installer sets it to that of its --cert (kvorum only).",
+    ),
+    Flag(
         "initial-advertise-peer-urls",
         URLS,
         "http://localhost:2380",

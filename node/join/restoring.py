@@ -10,6 +10,7 @@ With `--from-etcd`, a member has the file (`from_etcd.py`), and each request mak
 
 from collections.abc import Iterable, Sequence
 
+from kvorum.errors import ApiError, Code, Status
 from kvorum.node.join import from_etcd
 from kvorum.node.join.waiting import (
     JOIN_SEND,
@@ -23,6 +24,17 @@ from kvorum.node.join.waiting import (
     retryable,
 )
 from kvorum.pb.join_pb2 import JoinStatus, RestorePlan, RestoreRequest, RestoreResponse, UploadRequest
+
+
+def authorize(common_name: str | None, allowed_name: str) -> None:
+    """Raises ApiError unless the caller's certificate names root, or the member's --restore-allowed-cn."""
+    if common_name and common_name in ("root", allowed_name):
+        return
+    text = (
+        "kvorum: a restore requires a client certificate with the common name root, or that of this member's "
+        "--restore-allowed-cn. To allow another, run `kvorum install member --restore-allowed-cn=NAME` on its machine"
+    )
+    raise ApiError(Status(Code.PERMISSION_DENIED, text))
 
 
 def restore(member: WaitingMember, request: RestoreRequest) -> Steps[RestoreResponse]:

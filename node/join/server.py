@@ -261,25 +261,30 @@ class _WaitingServer:
         return self._member.status()
 
     async def _init(self, _request: InitRequest, caller: str | None) -> InitResponse:
-        return await self._execute_as_root(self._member.init(), caller)
-
-    async def _restore(self, request: RestoreRequest, caller: str | None) -> RestoreResponse:
-        steps = restoring.restore(self._member, request)
-        if request.from_etcd:  # etcd's operator need not have root's certificate, and supplies or receives no data.
-            self._check_directory()
-            return await self._execute(steps)
-        return await self._execute_as_root(steps, caller)
-
-    async def _upload(self, request: UploadRequest, caller: str | None) -> RestoreResponse:
-        return await self._execute_as_root(restoring.upload(self._member, request), caller)
-
-    async def _execute_as_root[T](self, steps: Steps[T], caller: str | None) -> T:
-        clients = self._config.client_tls
-        if clients is not None and tls.requires_certificates(clients) and caller != "root":
+        if self._requires_certificates() and caller != "root":
             text = "kvorum: `cluster init` requires a client certificate with the common name root"
             raise ApiError(Status(Code.PERMISSION_DENIED, text))
         self._check_directory()
-        return await self._execute(steps)
+        return await self._execute(self._member.init())
+
+    async def _restore(self, request: RestoreRequest, caller: str | None) -> RestoreResponse:
+        if not request.from_etcd:  # etcd's operator need not have root's certificate, and supplies or receives no data.
+            self._authorize_restore(caller)
+        self._check_directory()
+        return await self._execute(restoring.restore(self._member, request))
+
+    async def _upload(self, request: UploadRequest, caller: str | None) -> RestoreResponse:
+        self._authorize_restore(caller)
+        self._check_directory()
+        return await self._execute(restoring.upload(self._member, request))
+
+    def _authorize_restore(self, caller: str | None) -> None:
+        assert self._config.join is not None
+        if self._requires_certificates():
+            restoring.authorize(caller, self._config.join.restore_allowed_cn)
+
+    def _requires_certificates(self) -> bool:
+        return self._config.client_tls is not None and tls.requires_certificates(self._config.client_tls)
 
     def _reject_peer_stream(self, stream: Any, head: Head) -> None:
         try:

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net import cluster_secret
-from kvorum.install import own_files, renewal, steps, takeover
+from kvorum.install import own_files, plan, renewal, steps, takeover
 from kvorum.install.command import read_flags
 from kvorum.install.configure import Request
 from kvorum.install.interfaces import Etcd, EtcdOptions, EtcdPeer, EtcdSurvey
@@ -221,6 +221,27 @@ def test_after_a_rollback_the_old_data_is_not_served_and_etcd_can_be_replaced_ag
     machine.apply(steps.DeleteTree("/var/lib/kvorum"))
     machine.run(take_over)
     assert machine.running.keys() == {MEMBER.unit} and f"{COPY}/summary" in machine.files
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "expected"),
+    [
+        (None, {}, "admin"),
+        ("other", {}, "other"),
+        ("root", {}, None),
+        ("other", {"restore-allowed-cn": "third"}, "third"),
+        ("other", {"restore-allowed-cn": ""}, None),
+    ],
+)
+def test_name_of_the_last_given_certificate_may_restore(name, given, expected):
+    machine = waiting()
+    machine.commit()
+    client = {}
+    if name:
+        machine.issue(name)
+        client = {"cert": f"/etc/etcd/{name}.pem", "key": f"/etc/etcd/{name}.key"}
+    machine.run(plan.install_role, Request(MEMBER, OLD, given, enables=True, client=client))
+    assert machine.settings(MEMBER).get("restore-allowed-cn") == expected
 
 
 def test_kvorumctl_does_not_verify_a_generated_certificate():

@@ -41,6 +41,7 @@ address: ''
 cluster-secret: ''
 certificate-hosts: []
 repair-interval: 24h
+restore-allowed-cn: ""
 strict-reconfig-check: true
 max-learners: 1
 discovery-srv:

@@ -266,6 +266,7 @@ TWO_VALUES: dict[str, tuple[str, ...]] = {
     "cluster-secret": (*PAIR, "--join=a", "--address=a"),
     "certificate-hosts": (*PAIR, "--join=a", "--address=a", "--cluster-secret=s"),
     "enable-auth": ("false", "true", "--join=a", "--address=a", "--cluster-secret=s"),
+    "restore-allowed-cn": (*PAIR, "--join=a", "--address=a"),
     "repair-interval": ("1h", "2h", "--join=a", "--address=a"),
     "initial-cluster": ("a=http://a:1", "a=http://a:2"),
     "initial-cluster-state": ("new", "existing"),

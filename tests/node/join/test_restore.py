@@ -9,8 +9,10 @@ import pytest
 from kvorum import Client, EtcdError
 from kvorum.base.protocol.bumps import clock_revision
 from kvorum.client.operator_api import DESCRIBE, RESTORE, UPLOAD
+from kvorum.errors import ApiError
 from kvorum.node.datadir import STAGING
 from kvorum.node.identity import MemberIdentity
+from kvorum.node.join import restoring
 from kvorum.node.join.files import JoinFiles
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest, UploadRequest
 from kvorum.pb.operator_pb2 import DescribeRequest
@@ -216,9 +218,10 @@ def test_bad_source_or_caller_is_rejected_and_leaves_the_member_waiting(tmp_path
     (tmp_path / "truncated").write_bytes(data[: len(data) // 2])
     (tmp_path / "unchecked").write_bytes(data[:8192] + bytes(len(data) - 8192))
     (tmp_path / "empty").mkdir()
-    with machines(tmp_path, 1) as cluster:
+    with machines(tmp_path, 1, {"restore-allowed-cn": "admin"}) as cluster:
         launch(cluster)
         as_app = " ".join(flags_of(cluster.issue("app")))
+        as_admin = " ".join(flags_of(cluster.issue("admin")))
         for flags, status, error in [
             ("--from=", 128, "empty string"),
             ("--replica", 128, "--replica requires --from"),
@@ -229,6 +232,7 @@ def test_bad_source_or_caller_is_rejected_and_leaves_the_member_waiting(tmp_path
             (f"--from={snapshot} --to-revision=2", 128, "requires a continuous backup"),
             (f"--from={snapshot} --replica --keep-leases", 128, "remove --keep-leases"),
             (f"--from={snapshot} {as_app}", 1, "common name root"),
+            (as_admin, 1, "common name root"),
         ]:
             assert error in restore(cluster, flags, status)
         wrong = RestorePlan(sha256=bytes(32), size_bytes=1)
@@ -239,4 +243,14 @@ def test_bad_source_or_caller_is_rejected_and_leaves_the_member_waiting(tmp_path
             cluster.client.call(RESTORE, RestoreRequest(plan=wrong))
         with pytest.raises(EtcdError, match="of disk space"):
             cluster.client.call(RESTORE, RestoreRequest(plan=RestorePlan(size_bytes=1 << 60)))
-        assert restore(cluster, f"--from={snapshot}")["created"]
+        assert restore(cluster, f"--from={snapshot} {as_admin}")["created"]
+
+
+@pytest.mark.parametrize("allowed_name", ["", "admin"])
+@pytest.mark.parametrize("caller", [None, "", "root", "admin", "Admin", "app"])
+def test_only_root_and_the_allowed_name_may_restore(caller, allowed_name):
+    if caller == "root" or caller == allowed_name == "admin":
+        restoring.authorize(caller, allowed_name)
+    else:
+        with pytest.raises(ApiError, match="--restore-allowed-cn=NAME"):
+            restoring.authorize(caller, allowed_name)
