@@ -7,11 +7,12 @@ import pytest
 
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.auth.authorizer import Authorizer
-from kvorum.node.apply.machine.auth.permissions import Permission, Permissions
 from kvorum.node.check import check_txn
 from kvorum.node.guarded_txn import parse_guarded_put
 from kvorum.node.links.requests import Op
+from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.rpc_pb2 import TxnRequest
+from tests.node.apply.machine.auth.harness import merged
 from tests.node.transactions import guarded
 
 
@@ -53,7 +54,7 @@ def test_fast_parser_declines_negative_revision_or_lease():
 
 def test_guarded_put_requires_read_write_permission_and_lease_key_access():
     def check(permission, key=b"k", lease=0):
-        permissions = Permissions(False, [Permission(permType=permission, key=b"k")])
+        permissions = merged([Permission(permType=permission, key=b"k")])
         authorizer = Authorizer(Mock(permissions_for=lambda _user: permissions), Mock(has_keys_within=lambda *_: False))
         authorizer.check(Op.TXN, b"user", guarded(key, 1, b"v", lease).SerializeToString())
 

@@ -179,6 +179,15 @@ def users(member, count, roles, permissions):
     member.send_writes([rpc.AuthUserGrantRoleRequest(user="root", role="root"), rpc.AuthEnableRequest()])
 
 
+@kind(HISTORIES, roles=(1, 100), permissions=(1000, 20_000, 100_000), per_user=(False, True))
+def large_roles(member, roles, permissions, per_user):
+    """As `users`, with the permissions spread over the roles. They are stored directly: each grant rewrites a role."""
+    users(member, 1, roles, 1)
+    for role in range(roles):
+        keys = [b"p/%d/{user}/%d" % (number, role) for number in range(permissions // roles)]
+        member.add_permissions(f"role{role}", keys, per_user)
+
+
 def grant(role, start, end=b""):
     permission = Permission(permType=Permission.READWRITE, key=start, range_end=end)
     return rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)

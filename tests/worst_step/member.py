@@ -25,6 +25,8 @@ from kvorum.node.links.requests import (
 )
 from kvorum.node.links.watches import ITEM, WatchDelivery, encode_continue, encode_create
 from kvorum.node.watch.process import Watch
+from kvorum.pb.auth_pb2 import Permission
+from kvorum.pb.identity_pb2 import StoredRole
 from tests.node.apply.fakes import FRONT, FakeLinks, parse_replies
 from tests.node.apply.parking.member import ParkingMember, keyspace_at
 
@@ -96,6 +98,16 @@ class MeasuredMember(ParkingMember):
             self._send_to_watch(b"".join(map(encode_create, batch)))
             self.run_once()
         self._run_until_idle(READ_BUDGET_S)
+
+    def add_permissions(self, role, keys, is_per_user):
+        """Stores them in one write, outside any step."""
+        users = self.tenant.users
+        changed = StoredRole.FromString(users._roles[role].SerializeToString())
+        field = changed.per_user if is_per_user else changed.keyPermission
+        field.extend(Permission(permType=Permission.READWRITE, key=key) for key in keys)
+        field.sort(key=lambda permission: permission.key)
+        self.tenant.add_rows(users._enable_identities() + users._store_role(changed))
+        users._permissions.invalidate()
 
     def reopen(self):
         """Restarts the member, which moves its rows to files and drops its watches. Loading is no step."""

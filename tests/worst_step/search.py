@@ -21,6 +21,7 @@ HISTORY_CHANCES = {
     "compact": 0.4,
     "restart": 0.3,
     "users": 0.3,
+    "large_roles": 0.15,
     "watches": 0.3,
 }
 """In the order in which they occur."""

@@ -6,7 +6,6 @@ from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import islice
-from operator import itemgetter
 
 from kvorum.base.protocol.ranges import FROM_KEY
 
@@ -20,9 +19,16 @@ class Intervals:
 
     def __init__(self, ranges: Iterable[Range]) -> None:
         """Ranges follow the API: an empty end means one key, a single zero byte means unbounded."""
-        bounds: list[bytes] = []  # sorted, alternating start and end; an unbounded last range has no end
-        intervals = [(start, None if end == FROM_KEY else end or start + b"\0") for start, end in ranges]
-        for start, end in sorted(intervals, key=itemgetter(0)):
+        self._bounds: list[bytes] = []  # sorted, alternating start and end; an unbounded last range has no end
+        self.add_in_order(sorted(ranges))
+
+    def add_in_order(self, ranges: Iterable[Range]) -> None:
+        """Adds sorted ranges, none of which starts before an earlier one, so that a large set can be built in parts."""
+        bounds = self._bounds
+        if len(bounds) & 1:
+            return
+        for start, range_end in ranges:
+            end = None if range_end == FROM_KEY else range_end or start + b"\0"
             if end is not None and end <= start:
                 continue  # older etcd releases accepted such ranges
             if bounds and start <= bounds[-1]:
@@ -33,7 +39,6 @@ class Intervals:
             if end is None:
                 break
             bounds.append(end)
-        self._bounds = bounds
 
     @property
     def parity(self) -> Callable[[bytes], int]:

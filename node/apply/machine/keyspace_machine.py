@@ -51,7 +51,6 @@ from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmResponse,
     AuthenticateResponse,
-    AuthRoleDeleteRequest,
     AuthUserChangePasswordRequest,
     AuthUserDeleteRequest,
     LeaseCheckpointRequest,
@@ -67,7 +66,12 @@ REJECTED_ON_CORRUPT: Final = ops.having(ops.MODIFIES)
 USER_CHANGES: Final = {op: request_type(op) for op in sorted(ops.having(ops.CHANGES_USERS))}
 PUT: Final = int(Op.PUT)
 TXN: Final = int(Op.TXN)
+_NEED_PERMISSIONS: Final = frozenset((Op.PUT, Op.TXN, Op.DELETE_RANGE, Op.LEASE_REVOKE))
 _KNOWN_OPS: Final = frozenset(Op)
+_ROLE_EDITS: Final = (
+    *(Op.ROLE_GRANT_PERMISSION, Op.ROLE_REVOKE_PERMISSION),
+    *(Op.ROLE_GRANT_PER_USER, Op.ROLE_REVOKE_PER_USER),
+)
 
 
 CheckedHandler = Callable[[bytes, int, bytes, Handler], Reply]
@@ -98,7 +102,7 @@ class KeyspaceMachine(Account):
         self.writes = self.reads = 0
         self.replica = Replica(store, lessor, self.users, self.alarms)
         self._notified = self.access, self.users.identities_digest, self.packed_revoked_names
-        self._permissions_for = self.users.permissions_for
+        self._cached_permissions = self.users.cached_permissions
         self.may_grow: Callable[[TxnRequest], bool] = has_put
         """Whether NOSPACE rejects a transaction. A replay of etcd's WAL replaces this and `authorizer`."""
 
@@ -134,7 +138,8 @@ class KeyspaceMachine(Account):
             Op.ALARM: self._alarm,
             Op.AUTHENTICATE: self._authenticate,
             **{op: partial(self._change_users, request) for op, request in USER_CHANGES.items()},
-            Op.ROLE_DELETE: self._delete_role,
+            **{op: partial(self._change_role, self.users.edit_role_in_steps, op) for op in _ROLE_EDITS},
+            Op.ROLE_DELETE: partial(self._change_role, self.users.delete_role_in_steps, Op.ROLE_DELETE),
             Op.CATALOG_CHANGE: partial(self._execute_replication, self.replica.change_entry),
             Op.REPLICATE: partial(self._execute_replication, self.replica.replicate),
         }
@@ -203,6 +208,11 @@ class KeyspaceMachine(Account):
         return self._execute_authorized(caller, op, body, handler) if self.users.enabled else handler(body)
 
     def _execute_authorized(self, caller: bytes, op: int, body: bytes, handler: Handler) -> Reply:
+        permissions = self._cached_permissions(caller)
+        if permissions is None and op in _NEED_PERMISSIONS and not self.users.advance_merge(caller):
+            return steps.chain(
+                self.users.merge_in_steps(caller), partial(self._execute_authorized, caller, op, body, handler)
+            )
         if op != PUT:
             if op != TXN:
                 self.authorizer.check(op, caller, body)
@@ -210,7 +220,7 @@ class KeyspaceMachine(Account):
                 return steps.chain(checks, partial(handler, body))
             return handler(body)
         request = PutRequest.FromString(body)  # the hot path: parse only once
-        permissions = self._permissions_for(caller)
+        permissions = permissions or self.users.permissions_for(caller)
         key = request.key
         lease = request.lease
         if lease or not permissions.write_parity(key) & 1 or request.prev_kv:
@@ -298,11 +308,16 @@ class KeyspaceMachine(Account):
             return self.store.header() + UserChangePasswordResponse(no_password=True).SerializeToString()
         return self.store.header()
 
-    def _delete_role(self, body: bytes) -> Reply:
-        deletion = self.users.delete_role_in_steps(AuthRoleDeleteRequest.FromString(body), self.add_rows)
-        is_done = next(deletion, True)
+    def _change_role(self, begin: Callable[..., steps.Steps[None]], op: Op, body: bytes) -> Reply:
+        change = begin(USER_CHANGES[op].FromString(body), self.add_rows)
+        is_done = next(change, True)
         self._require_users_format()
-        return self.store.header() if is_done else steps.chain(deletion, self.store.header)
+        return self._finish_role_change() if is_done else steps.chain(change, self._finish_role_change)
+
+    def _finish_role_change(self) -> bytes:
+        self._require_users_format()
+        self._notify_access_change()
+        return self.store.header()
 
     def _require_users_format(self) -> None:
         self._context.require_format(IDENTITIES_FORMAT if self.users.identities.enabled else USERS_FORMAT)

@@ -94,6 +94,10 @@ ReadHandler = Callable[[ReadRequest], bytes | None]
 ReadFailed and DecodeError."""
 
 
+def _caller_of(user: bytes, flags: int) -> bytes:
+    return user[ADDRESS.size :] if flags & IN_KEYSPACE else user
+
+
 class ReadDispatcher(SlicedReads):
     """The dispatcher that serves READS frames into the outbox; `backlog` continues long and waiting reads.
 
@@ -162,7 +166,7 @@ class ReadDispatcher(SlicedReads):
             Op.TOKEN: self._find_token,
             Op.ACCESS: queries.access,
             **dict.fromkeys((Op.MAY_READ, Op.IS_ROOT, Op.IS_USER), queries.access_version),
-            Op.CHECK_WATCHES: queries.check_watches,
+            Op.CHECK_WATCHES: self._check_watches,
             Op.MEMBER_LIST: self._member_list,
             Op.DOWNGRADE_VALIDATE: self._downgrade_validate,
             Op.DESCRIBE: self._describe,
@@ -326,6 +330,9 @@ class ReadDispatcher(SlicedReads):
                 end = after
             elif sequence in abandoned:
                 self._outbox.fail(front, sequence, *errors.CANCELED)
+            elif user and not keyspace.users.advance_merge(caller := _caller_of(user, flags)):
+                record = (data[offset:end], 0, *queued[2:])
+                self._wait_for_merge(keyspace, caller, front, sequence, partial(self._serve_in_turn, front, record))
             else:
                 self._serve_read(front, queued, sequence, op, flags, user, body, batch)
             offset = end
@@ -346,7 +353,8 @@ class ReadDispatcher(SlicedReads):
     def _serve_gets(self, keyspace: KeyspaceMachine, data: bytes, offset: int, batch: ReplyBatch) -> int:
         """The fast path: serves the keyspace's consecutive single-key gets, and returns the offset after them.
 
-        It stops before any read that might be denied, fails or has a shared reply. Returns 0 if that is the first.
+        It stops before any read that might be denied, fails, has a shared reply or is the first of its caller. Returns
+        0 if that is the first.
         """
         if keyspace.replica.rejection is not None:
             return 0
@@ -366,7 +374,9 @@ class ReadDispatcher(SlicedReads):
                     break
                 if users.enabled:
                     if (user := data[user_at : user_at + user_bytes]) != last_user:
-                        last_user, read_parity = user, users.permissions_for(user[len(address) :]).read_parity
+                        if (permissions := users.cached_permissions(user[len(address) :])) is None:
+                            break
+                        last_user, read_parity = user, permissions.read_parity
                     if not read_parity(key) & 1:
                         break
                 if (lists and (store, body) in lists) or (
@@ -482,6 +492,13 @@ class ReadDispatcher(SlicedReads):
         if len(read.keyspace.lessor) < steps.STEP_ROWS:
             return steps.finish(queries.list_leases(read.keyspace, read.caller))
         self._queue_long_read(read, lambda: steps.ReadInSteps(queries.list_leases(read.keyspace, read.caller)))
+        return None
+
+    def _check_watches(self, read: ReadRequest) -> bytes | None:
+        checks = queries.check_watches(read.keyspace, read.body)
+        if (verdicts := steps.advance(checks)) is not None:
+            return b"".join(verdicts)
+        self._queue_long_read(read, lambda: steps.ReadInSteps(checks))
         return None
 
     def _read_v2(self, read: ReadRequest) -> bytes | None:

@@ -189,7 +189,7 @@ class LeaseReads:
 
 def _may_renew(keyspace: KeyspaceMachine, user: bytes, lease_id: int) -> bool:
     """Whether the user passes the check of a single renewal. It may come from a peer, so it is validated first."""
-    if not is_valid_user(user):
+    if not is_valid_user(user) or not keyspace.users.advance_merge(user):
         return False
     try:
         keyspace.check_read(Op.LEASE_KEEP_ALIVE, user, LeaseKeepAliveRequest(ID=lease_id).SerializeToString())

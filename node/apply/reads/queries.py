@@ -34,6 +34,7 @@ def list_leases(keyspace: KeyspaceMachine, caller: bytes) -> steps.Steps[list[by
     ids = yield from keyspace.lessor.list_in_steps()
     while True:
         chunk = list(islice(ids, steps.STEP_ROWS))
+        yield from keyspace.users.merge_in_steps(caller)
         if caller and keyspace.users.enabled:
             keyspace.authorizer.check_lease_keys_readable(caller, chunk)
         pieces.append(LeaseLeasesResponse(leases=[LeaseStatus(ID=lease_id) for lease_id in chunk]).SerializeToString())
@@ -54,11 +55,18 @@ def access_version(read: ReadRequest) -> bytes:
     return read.keyspace.users.losses.version.to_bytes(8)
 
 
-def check_watches(read: ReadRequest) -> bytes:
-    checks = decode_checks(read.body)
-    if not read.keyspace.users.enabled:
-        return bytes(WatchVerdict.ALLOWED for _ in checks)
-    return bytes(map(read.keyspace.authorizer.verdict_on, checks))
+def check_watches(keyspace: KeyspaceMachine, body: bytes) -> steps.Steps[list[bytes]]:
+    """One verdict per watch. The users of many watches may each need a merge of their roles."""
+    verdicts = bytearray()
+    work = steps.Work()
+    users = keyspace.users
+    for check in decode_checks(body):
+        rows = users.rows_to_merge(check.user)
+        yield from users.merge_in_steps(check.user)
+        verdicts.append(keyspace.authorizer.verdict_on(check) if users.enabled else WatchVerdict.ALLOWED)
+        if work.spend(rows):
+            yield
+    return [bytes(verdicts)]
 
 
 def list_alarms(read: ReadRequest) -> bytes:

@@ -98,6 +98,11 @@ class _Deferred(Exception):
     """The read has to wait in the front. The text is the body of a DEFERRED reply."""
 
 
+def _merge_roles(keyspace: KeyspaceMachine, caller: bytes) -> Generator[bool]:
+    while not keyspace.is_deleted and not keyspace.users.advance_merge(caller):
+        yield True
+
+
 class SlicedReads:
     def __init__(
         self,
@@ -198,6 +203,23 @@ class SlicedReads:
         else:
             self._outbox.fail(front, sequence, *REQUEST_TOO_MANY_REQUESTS)
 
+    def _wait_for_merge(
+        self, keyspace: KeyspaceMachine, caller: bytes, front: Requester, sequence: int, serve: Callable[[], object]
+    ) -> None:
+        """Calls `serve` once the caller's roles are merged, which takes steps if they have many permissions."""
+
+        def task() -> Generator[bool]:
+            yield from _merge_roles(keyspace, caller)
+            while not self._outbox.has_credit(front):
+                yield False
+            self._cancellable.pop((front, sequence), None)
+            serve()
+
+        if self.backlog.count(keyspace) < MAX_READS:
+            self.backlog.add_long(keyspace, self._accept(front, sequence, task()))
+        else:
+            self._outbox.fail(front, sequence, *REQUEST_TOO_MANY_REQUESTS)
+
     def _accept(self, front: Requester, sequence: int, task: Generator[bool]) -> Task:
         """Notifies the front that the response takes longer. It then cancels the read if the client leaves."""
         if isinstance(front, int) and front >= Process.FRONT:
@@ -262,7 +284,7 @@ class SlicedReads:
             yield not must_wait
         started = self._now()
         try:
-            self._reauthorize(request)
+            yield from self._reauthorize(request)
             shared = None if shared_as is None else self.lists.find(keyspace, shared_as, revision, started)
             if shared is None or shared.size_bytes > max(MAX_FRONT_COPY_BYTES, self.sender.free_bytes):
                 pieces = yield from self._encode(request, begin, key)
@@ -368,8 +390,9 @@ class SlicedReads:
         completed = CompletedRead(op, body, shared.pieces[-1], size_bytes=shared.size_bytes)
         self._timer.observe_sliced_read(arrived_at, self._now(), completed)
 
-    def _reauthorize(self, request: ReadRequest) -> None:
+    def _reauthorize(self, request: ReadRequest) -> Generator[bool]:
         """Authorizes a queued read again, because it will see the current data. Raises ApiError."""
+        yield from _merge_roles(request.keyspace, request.caller)
         _check_exists(request)
         if request.caller:  # otherwise authentication was disabled when it arrived
             request.keyspace.check_read(request.op, request.caller, request.body)
@@ -378,7 +401,7 @@ class SlicedReads:
         front, sequence, _, body, _, _, flags, keyspace, _ = state.request
         try:
             if state.stream is None:
-                self._reauthorize(state.request)
+                yield from self._reauthorize(state.request)
                 state.stream = keyspace.store.begin_range_stream(body, self._max_request_bytes)
             stream = state.stream
             while not stream.done:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from operator import itemgetter
 from typing import Final
@@ -11,12 +11,9 @@ from typing import Final
 from kvorum.base.protocol.identities import USER_VARIABLE, expand_template
 from kvorum.base.protocol.intervals import Intervals, Range
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
-from kvorum.pb.auth_pb2 import Permission
 
 MAX_CALLERS_BYTES: Final = 32 << 20
 """Per keyspace, because clients choose the number of names. About 30,000 agents with one per-user permission."""
-
-MAX_ROLE_SETS: Final = 10_000
 
 MAX_EXPANDED: Final = 32
 """With more per-user permissions than this, a caller gets its own copy of them only when a check needs it."""
@@ -80,13 +77,14 @@ EVERYTHING = Intervals([(b"", FROM_KEY)])
 NOTHING = Intervals([])
 
 
-class _Grants:
+class Grants:
     """The readable or the writable ranges of a set of roles."""
 
     __slots__ = ("shared", "tails", "templates")
 
-    def __init__(self, ranges: Iterable[Range], templates: list[Range]) -> None:
-        self.shared, self.templates = Intervals(ranges), templates
+    def __init__(self, shared: Intervals, templates: list[Range]) -> None:
+        self.shared = shared
+        self.templates = templates
         tails: dict[bytes, list[Range]] = {}
         for key, range_end in templates if len(templates) > MAX_EXPANDED else ():
             head, variable, tail = key.partition(USER_VARIABLE)
@@ -114,7 +112,7 @@ class _Deferred(Intervals):
 
     __slots__ = ("_charge", "_expanded", "_grants", "_name")
 
-    def __init__(self, grants: _Grants, name: bytes, charge: Charge) -> None:
+    def __init__(self, grants: Grants, name: bytes, charge: Charge) -> None:
         self._grants, self._name, self._charge = grants, name, charge
         self._expanded: Intervals | None = None
 
@@ -141,25 +139,13 @@ class _Deferred(Intervals):
         return self._expanded
 
 
-def _ranges(permissions: Iterable[Permission], excluded_type: int) -> list[Range]:
-    # etcd up to 3.5 accepted permissions with an empty key; they grant nothing (X27)
-    return [(p.key, p.range_end) for p in permissions if p.permType != excluded_type and p.key]
-
-
 class Permissions:
     """The permissions of a set of roles, or of one caller with these roles. Immutable, because callers share them."""
 
     __slots__ = ("_grants", "has_future_revision", "is_root", "read", "read_parity", "write", "write_parity")
 
-    def __init__(self, is_root: bool, permissions: Sequence[Permission], per_user: Sequence[Permission] = ()) -> None:
-        """`per_user` takes effect in `for_caller`."""
-        if is_root:
-            read = write = _Grants([(b"", FROM_KEY)], [])
-        else:
-            readable = _ranges(permissions, Permission.WRITE), _ranges(per_user, Permission.WRITE)
-            writable = _ranges(permissions, Permission.READ), _ranges(per_user, Permission.READ)
-            read = _Grants(*readable)
-            write = read if writable == readable else _Grants(*writable)
+    def __init__(self, read: Grants, write: Grants, *, is_root: bool = False) -> None:
+        """Per-user permissions take effect in `for_caller`."""
         self._grants = read, write
         self._assign(is_root, read.shared, write.shared, False)
 
@@ -194,20 +180,31 @@ class Permissions:
         return self.write.covers(key, range_end)
 
 
+FULL_ACCESS: Final = Permissions(Grants(EVERYTHING, []), Grants(EVERYTHING, []), is_root=True)
+
+
 class PermissionsCache(dict[bytes, Permissions]):
-    """Permissions by packed caller. It is emptied at its limits, so that a hit needs no bookkeeping."""
+    """Permissions by packed caller. It is emptied at its limit, so that a hit needs no bookkeeping."""
 
-    __slots__ = ("_by_roles", "_compute", "_size_bytes")
+    __slots__ = ("_compute_step", "_size_bytes")
 
-    def __init__(self, compute: Callable[[bytes], Permissions]) -> None:
-        self._compute = compute
+    def __init__(self, compute_step: Callable[[bytes], Permissions | None]) -> None:
+        """`compute_step` returns None until it has done the last step."""
+        self._compute_step = compute_step
         self._size_bytes = 0
-        self._by_roles: dict[tuple[str, ...], Permissions] = {}
 
     def __missing__(self, caller: bytes) -> Permissions:
+        while (permissions := self.advance(caller)) is None:
+            pass
+        return permissions
+
+    def advance(self, caller: bytes) -> Permissions | None:
+        """Does one step for a caller that is missing. After the last, it stores and returns the permissions."""
         self._enforce_limit()
-        permissions = self[caller] = self._compute(caller)
-        self._size_bytes += _CACHE_ENTRY_BYTES + len(caller)
+        permissions = self._compute_step(caller)
+        if permissions is not None:
+            self[caller] = permissions
+            self._size_bytes += _CACHE_ENTRY_BYTES + len(caller)
         return permissions
 
     def charge(self, size_bytes: int) -> None:
@@ -217,20 +214,8 @@ class PermissionsCache(dict[bytes, Permissions]):
     def _enforce_limit(self) -> None:
         """Clears the cache if it is too large. A single caller stays, so that even the largest one is cached."""
         if self._size_bytes > MAX_CALLERS_BYTES and len(self) > 1:
-            self._clear_callers()
-
-    def of_roles(self, roles: tuple[str, ...], merge_roles: Callable[[tuple[str, ...]], Permissions]) -> Permissions:
-        permissions = self._by_roles.get(roles)
-        if permissions is None:
-            if len(self._by_roles) >= MAX_ROLE_SETS:
-                self.invalidate()  # the callers too, which would keep the role sets in memory
-            permissions = self._by_roles[roles] = merge_roles(roles)
-        return permissions
+            self.invalidate()
 
     def invalidate(self) -> None:
-        self._by_roles.clear()
-        self._clear_callers()
-
-    def _clear_callers(self) -> None:
         self.clear()
         self._size_bytes = 0

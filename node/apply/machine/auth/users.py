@@ -9,19 +9,23 @@ from __future__ import annotations
 from base64 import b64decode
 from bisect import insort
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from hashlib import blake2b
-from typing import Any, Final
+from itertools import chain
+from typing import Any, Final, get_args
 
 from google.protobuf.message import Message
 
 from kvorum import errors
-from kvorum.base.protocol.access_losses import ANY_USER, EVERYTHING, Loss, LossLog
-from kvorum.base.protocol.identities import USER_VARIABLE, pattern_error, template_error
+from kvorum.base.protocol.access_losses import EVERYTHING, Loss, LossLog
+from kvorum.base.protocol.identities import pattern_error, template_error
 from kvorum.base.protocol.limits import AUTH_OBJECT_BYTES
-from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
+from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.errors import ApiError, Status
-from kvorum.node.apply.machine.auth.permissions import Permissions, PermissionsCache
+from kvorum.node.apply.machine.auth.permissions import FULL_ACCESS, Permissions, PermissionsCache
 from kvorum.node.apply.machine.auth.revocations import with_edits, with_revocations
+from kvorum.node.apply.machine.auth.role_edits import Edit, apply_edit, losses_of_deleted
+from kvorum.node.apply.machine.auth.role_sets import PERMISSIONS_PER_ROW, RoleSet, RoleSets, merge
 from kvorum.node.apply.machine.auth.rows import (
     BEING_DELETED,
     IDENTITIES,
@@ -75,8 +79,6 @@ ROOT: Final = "root"
 NO_PASSWORD: Final = Status(errors.Code.UNKNOWN, "auth: authentication failed, password was given for no password user")
 """The login error for a user created without a password (A8)."""
 
-_MEMBER_PERMISSIONS: Final = Permissions(True, ())
-
 _BY_CERTIFICATE: Final = (AuthMethod.CERTIFICATE, AuthMethod.FORWARDED)
 
 _ROLES_PER_ROW: Final = 16
@@ -84,6 +86,10 @@ _REVOKE_ROLE_ROWS: Final = 2
 """The work of deleting a role: searching a user's roles, and rewriting a user that has it."""
 
 Change = tuple[bytes, bytes | None]
+
+RoleEditRequest = (
+    AuthRoleGrantPermissionRequest | AuthRoleRevokePermissionRequest | GrantPerUserRequest | RevokePerUserRequest
+)
 
 
 class AuthStore:
@@ -110,11 +116,14 @@ class AuthStore:
         self.identities = Identities()
         self.identities_digest = 0
         self._pattern_lengths: list[int] | None = None  # of their prefixes, the longest first; None if outdated
-        self._permissions = PermissionsCache(self._compute_permissions)
+        self._role_sets = RoleSets()
+        self._permissions = PermissionsCache(self._compute_permissions_step)
+        self.cached_permissions: Callable[[bytes], Permissions | None] = self._permissions.get
         self.permissions_for: Callable[[bytes], Permissions] = self._permissions.__getitem__
         """Returns the key permissions of a caller (`pack_user`; empty: anonymous).
 
         Raises as `check_user`; AuthOldRevision (A14, A19); PermissionDenied if a certificate's name is not a user.
+        It does all remaining steps of a merge of large roles, so call `advance_merge` first.
         """
         self.size_bytes = 0
         """Of all rows, with an allowance for their objects in memory."""
@@ -142,13 +151,10 @@ class AuthStore:
             AuthUserGrantRoleRequest: self._grant_role,
             AuthUserRevokeRoleRequest: self._revoke_role,
             AuthRoleAddRequest: self._add_role,
-            AuthRoleDeleteRequest: self._delete_role,
-            AuthRoleGrantPermissionRequest: self._grant_permission,
-            AuthRoleRevokePermissionRequest: self._revoke_permission,
+            AuthRoleDeleteRequest: partial(_all_rows, self.delete_role_in_steps),
+            **dict.fromkeys(get_args(RoleEditRequest), partial(_all_rows, self.edit_role_in_steps)),
             AddPatternRequest: self._add_pattern,
             AddWithRolesRequest: self._add_with_roles,
-            GrantPerUserRequest: self._grant_per_user,
-            RevokePerUserRequest: self._revoke_per_user,
             RevokeRequest: lambda request: self._store_revocations(with_revocations(self.identities, request)),
             EditRevocationsRequest: lambda request: self._store_revocations(with_edits(self.identities, request)),
             EnableRevokedNamesRequest: lambda _request: [],  # It only raises the store format.
@@ -158,31 +164,60 @@ class AuthStore:
     def close(self) -> None:
         """Breaks the reference cycles, which only a full collection would free."""
         self._permissions.invalidate()
-        del self.permissions_for, self._permissions, self._change_handlers
+        self._role_sets.clear()
+        del self.permissions_for, self.cached_permissions, self._permissions, self._change_handlers
 
     # queries
 
-    def _compute_permissions(self, caller: bytes) -> Permissions:
+    def advance_merge(self, caller: bytes) -> bool:
+        """Does a step of merging the caller's roles. Returns whether `permissions_for` now needs no further step."""
+        if caller in self._permissions or not caller or not self.enabled:
+            return True
+        try:
+            return self._permissions.advance(caller) is not None
+        except ApiError:
+            return True  # the check of the request raises it again
+
+    def merge_in_steps(self, caller: bytes) -> Steps[None]:
+        while not self.advance_merge(caller):
+            yield
+
+    def rows_to_merge(self, caller: bytes) -> int:
+        """An upper bound on the work that `merge_in_steps` has for a caller."""
+        if caller in self._permissions or not caller:
+            return 0
+        role_names = self._role_names(caller[USER.size :].decode(), caller[0]) or ()
+        roles = [self._roles[name] for name in role_names if name in self._roles]
+        return sum(1 + len(role.keyPermission) // PERMISSIONS_PER_ROW + len(role.per_user) for role in roles)
+
+    def _compute_permissions_step(self, caller: bytes) -> Permissions | None:
         name = self.check_user(caller)
         method, revision = USER.unpack_from(caller)
         if method == AuthMethod.MEMBER:
-            return _MEMBER_PERMISSIONS
+            return FULL_ACCESS
         if method == AuthMethod.CLAIM and revision < self.revision:
             raise ApiError(errors.AUTH_OLD_REVISION)
         role_names = self._role_names(name, method)
         if role_names is None:
             raise ApiError(errors.PERMISSION_DENIED)
-        shared = self._permissions.of_roles(tuple(role_names), self._merge_roles)
+        shared = FULL_ACCESS if ROOT in role_names else self._advance_role_set(tuple(role_names), name)
+        if shared is None:
+            return None
         has_future_revision = method == AuthMethod.CLAIM and revision > self.revision
         return shared.for_caller(caller[USER.size :], has_future_revision, self._permissions.charge)
 
-    def _merge_roles(self, role_names: tuple[str, ...]) -> Permissions:
-        roles = [self._roles[role] for role in role_names if role in self._roles]
-        return Permissions(
-            ROOT in role_names,
-            [permission for role in roles for permission in role.keyPermission],
-            [template for role in roles for template in self._per_user_of(role)],
-        )
+    def _advance_role_set(self, role_names: tuple[str, ...], name: str) -> Permissions | None:
+        templates = sum(len(self._per_user_of(self._roles[role])) for role in role_names if role in self._roles)
+        role_set = RoleSet.for_caller(role_names, name, templates)
+        return self._role_sets.advance(role_set, self._merge_roles, self._permissions.invalidate)
+
+    def _merge_roles(self, role_set: RoleSet, changed: StoredRole | None = None) -> Steps[Permissions]:
+        """Begins a merge of the roles as they are now, but with `changed` in place of the role of its name."""
+        replaced = {} if changed is None else {changed.name.decode(): changed}
+        roles = [replaced.get(name, self._roles[name]) for name in role_set.roles if name in self._roles]
+        permissions = chain.from_iterable(role.keyPermission for role in roles)
+        per_user = chain.from_iterable(role.per_user for role in roles) if self.identities.enabled else ()
+        return merge(permissions, per_user, role_set.name)
 
     def _role_names(self, name: str, method: int) -> Sequence[str] | None:
         """The roles of a caller; None if its name has no user and matches no pattern."""
@@ -343,6 +378,7 @@ class AuthStore:
             rows.update([self._store_identities(Identities.FromString(source.identities.SerializeToString()))])
         self._pattern_lengths = None
         self._permissions.invalidate()
+        self._role_sets.clear()
         self._added_at.clear()
         self._record_losses(EVERYTHING)
         self.lost_roots += [name for name in old_roots if not self.has_role(name, ROOT)]
@@ -426,12 +462,6 @@ class AuthStore:
             raise ApiError(errors.ROLE_ALREADY_EXIST)
         return self._store_role(StoredRole(name=request.name.encode()))
 
-    def _delete_role(self, request: AuthRoleDeleteRequest) -> list[Change]:
-        rows: dict[bytes, bytes | None] = {}
-        for _ in self.delete_role_in_steps(request, rows.update):
-            pass
-        return list(rows.items())
-
     def delete_role_in_steps(
         self, request: AuthRoleDeleteRequest, write: Callable[[list[Change]], None]
     ) -> Steps[None]:
@@ -456,8 +486,9 @@ class AuthStore:
                 write(self._track_sizes(rows))
                 rows = []
                 yield
-        self._record_losses(*map(_loss_of, role.keyPermission), *map(_per_user_loss_of, role.per_user))
+        self._record_losses(*losses_of_deleted(role))
         del self._roles[request.role]
+        self._role_sets.on_role_deleted(request.role)
         self._permissions.invalidate()
         write(self._track_sizes(self._bump_revision(*rows, (role_row, None))))
 
@@ -466,23 +497,35 @@ class AuthStore:
         self._roles_field(updated).remove(role)
         return self._user_row(updated)
 
-    def _grant_permission(self, request: AuthRoleGrantPermissionRequest) -> list[Change]:
-        if not request.HasField("perm"):
-            raise ApiError(errors.PERMISSION_NOT_GIVEN)
-        granted = request.perm
-        is_empty = not granted.key or (granted.range_end not in (b"", FROM_KEY) and granted.range_end <= granted.key)
-        if is_empty and not self.allows_empty_ranges:
-            raise ApiError(errors.INVALID_AUTH_MGMT)
-        role = self._require_role(request.name)
-        permissions = _with_permission(role.keyPermission, granted)
-        self._record_losses(*map(_loss_of, _no_longer_readable(role.keyPermission, permissions)))
-        return self._store_role(StoredRole(name=role.name, keyPermission=permissions, per_user=self._per_user_of(role)))
+    def edit_role_in_steps(self, request: RoleEditRequest, write: Callable[[list[Change]], None]) -> Steps[None]:
+        """Grants or revokes a permission. Only the last step changes anything, and passes its rows to `write`."""
+        edit = self._validate_edit(request)
+        changed, losses = yield from apply_edit(self._require_role(edit.role), edit)
+        if not (edit.is_per_user or self.identities.enabled):
+            changed.ClearField("per_user")
+        merged: list[tuple[RoleSet, Permissions]] = []
+        for role_set in self._role_sets.awaited_with(edit.role):
+            merged.append((role_set, (yield from self._merge_roles(role_set, changed))))
+            yield
+        self._record_losses(*losses)
+        rows = self._enable_identities() if edit.is_per_user else []
+        rows += self._store_role(changed, merged)
+        self._permissions.invalidate()
+        write(self._track_sizes(rows))
 
-    def _revoke_permission(self, request: AuthRoleRevokePermissionRequest) -> list[Change]:
-        role = self._require_role(request.role)
-        remaining = _without_permission(role.keyPermission, request.key, request.range_end)
-        self._record_losses(*map(_loss_of, _no_longer_readable(role.keyPermission, remaining)))
-        return self._store_role(StoredRole(name=role.name, keyPermission=remaining, per_user=self._per_user_of(role)))
+    def _validate_edit(self, request: RoleEditRequest) -> Edit:
+        if isinstance(request, AuthRoleRevokePermissionRequest | RevokePerUserRequest):
+            return Edit(request.role, isinstance(request, RevokePerUserRequest), request.key, request.range_end, None)
+        key = request.perm.key
+        range_end = request.perm.range_end
+        is_empty = not key or (range_end not in (b"", FROM_KEY) and range_end <= key)
+        if isinstance(request, GrantPerUserRequest):
+            _require_valid(template_error(key, range_end))
+        elif not request.HasField("perm"):
+            raise ApiError(errors.PERMISSION_NOT_GIVEN)
+        elif is_empty and not self.allows_empty_ranges:
+            raise ApiError(errors.INVALID_AUTH_MGMT)
+        return Edit(request.name, isinstance(request, GrantPerUserRequest), key, range_end, request.perm)
 
     def _add_pattern(self, request: AddPatternRequest) -> list[Change]:
         _require_valid(pattern_error(request.name))
@@ -509,20 +552,6 @@ class AuthStore:
             rows = self._add_user(user)
         return rows + self._store_user_roles(self._users[request.name], roles)
 
-    def _grant_per_user(self, request: GrantPerUserRequest) -> list[Change]:
-        _require_valid(template_error(request.perm.key, request.perm.range_end))
-        role = self._require_role(request.name)
-        return self._store_per_user(role, _with_permission(role.per_user, request.perm))
-
-    def _revoke_per_user(self, request: RevokePerUserRequest) -> list[Change]:
-        role = self._require_role(request.role)
-        return self._store_per_user(role, _without_permission(role.per_user, request.key, request.range_end))
-
-    def _store_per_user(self, role: StoredRole, per_user: list[Permission]) -> list[Change]:
-        self._record_losses(*map(_per_user_loss_of, _no_longer_readable(role.per_user, per_user)))
-        changed = StoredRole(name=role.name, keyPermission=role.keyPermission, per_user=per_user)
-        return self._enable_identities() + self._store_role(changed)
-
     def _store_revocations(self, after: Identities) -> list[Change]:
         """Replicators and backups copy the list when they see a new auth revision."""
         return [] if after == self.identities else self._bump_revision(self._store_identities(after))
@@ -533,6 +562,7 @@ class AuthStore:
             return []
         if any(user.is_pattern for user in self._users.values()):  # copied from a source, and ordinary users until now
             self._record_losses(EVERYTHING)
+        self._role_sets.clear()
         return [self._store_identities(Identities(enabled=True)), self._state_row()]
 
     # rows
@@ -558,8 +588,9 @@ class AuthStore:
         self._users[user.name.decode()] = user
         return self._bump_revision(self._user_row(user))
 
-    def _store_role(self, role: StoredRole) -> list[Change]:
+    def _store_role(self, role: StoredRole, merged: Iterable[tuple[RoleSet, Permissions]] = ()) -> list[Change]:
         self._roles[role.name.decode()] = role
+        self._role_sets.on_role_changed(role.name.decode(), merged)
         return self._bump_revision((ROLES + role.name, role.SerializeToString(deterministic=True)))
 
     def _store_identities(self, identities: Identities) -> Change:
@@ -597,34 +628,12 @@ def _require_valid(error: str | None) -> None:
         raise ApiError(Status(errors.Code.INVALID_ARGUMENT, f"kvorum: {error}"))
 
 
-def _with_permission(permissions: Sequence[Permission], granted: Permission) -> list[Permission]:
-    others = [held for held in permissions if (held.key, held.range_end) != (granted.key, granted.range_end)]
-    insort(others, granted, key=lambda permission: permission.key)
-    return others
-
-
-def _without_permission(permissions: Sequence[Permission], key: bytes, range_end: bytes) -> list[Permission]:
-    """Raises PermissionNotGranted."""
-    remaining = [held for held in permissions if (held.key, held.range_end) != (key, range_end)]
-    if len(remaining) == len(permissions):
-        raise ApiError(errors.PERMISSION_NOT_GRANTED)
-    return remaining
-
-
-def _no_longer_readable(before: Sequence[Permission], after: Sequence[Permission]) -> list[Permission]:
-    """The read permissions that a change of a role has removed, or replaced by a write permission."""
-    readable = {(held.key, held.range_end) for held in after if held.permType != Permission.WRITE}
-    return [held for held in before if held.permType != Permission.WRITE and (held.key, held.range_end) not in readable]
-
-
-def _loss_of(permission: Permission) -> Loss:
-    return Loss(ANY_USER, permission.key, permission.range_end)
-
-
-def _per_user_loss_of(template: Permission) -> Loss:
-    """The loss of all keys that begin with the text before the user's name."""
-    prefix = template.key.partition(USER_VARIABLE)[0]
-    return Loss(ANY_USER, prefix, end_of_prefix(prefix))
+def _all_rows[R](change: Callable[[R, Callable[[list[Change]], None]], Steps[None]], request: R) -> list[Change]:
+    """Runs all steps of a change, and returns its rows."""
+    rows: dict[bytes, bytes | None] = {}
+    for _ in change(request, rows.update):
+        pass
+    return list(rows.items())
 
 
 def _decode_password_hash(text: str) -> bytes:

@@ -3,7 +3,9 @@
 import pytest
 
 from kvorum.errors import ApiError
+from kvorum.node.apply.machine.auth.role_sets import merge
 from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.apply.mvcc.steps import run_to_end
 from kvorum.node.links.requests import AuthMethod, pack_user
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
@@ -44,3 +46,7 @@ def caller_of(name, revision=0, method=AuthMethod.CERTIFICATE):
 
 def grant(role, type_, key, end=b""):
     return rpc.AuthRoleGrantPermissionRequest(name=role, perm=Permission(permType=type_, key=key, range_end=end))
+
+
+def merged(permissions):
+    return run_to_end(merge(permissions))

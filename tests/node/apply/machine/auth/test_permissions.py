@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 
 from kvorum.base.protocol.intervals import Intervals
 from kvorum.base.protocol.ranges import FROM_KEY, covers
-from kvorum.node.apply.machine.auth.permissions import Permissions
+from kvorum.node.apply.machine.auth.permissions import FULL_ACCESS
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.pb.auth_pb2 import Permission
+from tests.node.apply.machine.auth.harness import merged
 
 LETTERS = b"\0abc"
 KEYS = st.lists(st.sampled_from([bytes([letter]) for letter in LETTERS]), min_size=1, max_size=3).map(b"".join)
@@ -111,8 +112,7 @@ def test_lease_keys_are_not_rescanned_after_permitted_attach():
 
 
 def test_read_write_and_readwrite_permissions_grant_matching_access():
-    permissions = Permissions(
-        False,
+    permissions = merged(
         [
             Permission(permType=Permission.READ, key=b"r"),
             Permission(permType=Permission.WRITE, key=b"w"),
@@ -128,10 +128,10 @@ def test_read_write_and_readwrite_permissions_grant_matching_access():
 @pytest.mark.parametrize("end", [b"", b"m", FROM_KEY])
 def test_permission_without_a_key_allows_nothing(end):
     """X27."""
-    permissions = Permissions(False, [Permission(permType=Permission.READWRITE, range_end=end)])
+    permissions = merged([Permission(permType=Permission.READWRITE, range_end=end)])
     assert not permissions.may_read(b"a")
     assert not permissions.may_write(b"a")
 
 
 def test_root_has_all_permissions():
-    assert Permissions(True, []).may_write(b"\0", FROM_KEY)
+    assert FULL_ACCESS.may_write(b"\0", FROM_KEY)

@@ -8,7 +8,9 @@ import pytest
 from kvorum.base.protocol.ranges import FROM_KEY, covers, end_of_prefix
 from kvorum.errors import ApiError
 from kvorum.node.apply.machine.auth import permissions as permissions_module
+from kvorum.node.apply.machine.auth import role_sets
 from kvorum.node.apply.machine.auth.users import AuthStore
+from kvorum.node.apply.mvcc import steps
 from kvorum.node.links.requests import AuthMethod
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
@@ -109,7 +111,10 @@ def test_verdicts_match_the_model_after_every_change(monkeypatch, is_cache_small
     monkeypatch.setattr(permissions_module, "MAX_EXPANDED", max_expanded)
     if is_cache_small:
         monkeypatch.setattr(permissions_module, "MAX_CALLERS_BYTES", 3000)
-        monkeypatch.setattr(permissions_module, "MAX_ROLE_SETS", 2)
+        monkeypatch.setattr(role_sets, "MAX_ROLE_SETS", 2)
+    if max_expanded == 1:
+        monkeypatch.setattr(role_sets, "MAX_SHARED_TEMPLATES", 3)
+        monkeypatch.setattr(steps, "STEP_ROWS", 1)
     random, unions = Random(f"{seed()} {is_cache_small} {max_expanded}"), 0
     for _ in range(rounds(16)):
         source, replica = AuthStore([]), AuthStore([])
@@ -204,7 +209,7 @@ def test_many_per_user_permissions_are_expanded_only_for_a_denial(monkeypatch):
 
 
 def test_callers_are_evicted_with_their_role_sets(monkeypatch):
-    monkeypatch.setattr(permissions_module, "MAX_ROLE_SETS", 3)
+    monkeypatch.setattr(role_sets, "MAX_ROLE_SETS", 3)
     users = fleet()
     for name in "abcdefg":
         users.execute(rpc.AuthRoleAddRequest(name=name))
@@ -212,4 +217,4 @@ def test_callers_are_evicted_with_their_role_sets(monkeypatch):
         users.execute(rpc.AuthUserGrantRoleRequest(user=name, role=name))
     for name in "abcdefg":
         users.permissions_for(caller_of(name))
-        assert len(users._permissions) == len(users._permissions._by_roles) <= 3
+        assert len(users._permissions) <= len(users._role_sets._merges) <= 3
