@@ -144,7 +144,8 @@ IS_RETIRED: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the k
 IS_IMPORTING: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: the keyspace is importing")
 NO_KEYSPACE: Final = Status(Code.UNAVAILABLE, "kvorum: request not applied: no keyspace has this ID and epoch")
 MEMBER_WAITING: Final = "kvorum: the member is waiting: "
-"""Begins the text of UNAVAILABLE from a member with --join that is not in a cluster. The reason follows."""
+"""Begins the text of UNAVAILABLE from a member with --join that is not serving yet, and so has applied nothing. The
+reason follows."""
 MEMBERS_MUST_RESPOND: Final = "every listed member must respond"
 """In the text of UNAVAILABLE from a waiting member that cannot reach another one of its list."""
 NEEDS_UPGRADE: Final = "requires an upgrade of"

@@ -226,7 +226,7 @@ def is_early_failure(text: str) -> bool:
 def may_be_applied(code: int, text: str) -> bool:
     """Whether a write that was sent and failed with this status may have been applied."""
     if code in _AMBIGUOUS_CODES:
-        return text not in _REJECTIONS and not is_early_failure(text)
+        return not (text in _REJECTIONS or is_early_failure(text) or text.startswith(errors.MEMBER_WAITING))
     return text == errors.NO_SPACE.message or text.startswith(_RESPONSE_DROPPED)
 
 

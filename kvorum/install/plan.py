@@ -12,6 +12,7 @@ from kvorum.install.interfaces import Machine, Release, Values
 from kvorum.install.layout import BACKUP, CURRENT, GATEWAY, MEMBER, RENEWAL, ROLES, ROOT_CREDENTIALS, Role
 from kvorum.install.record import read_record
 from kvorum.install.role_plan import plan_role
+from kvorum.node.join.waiting import CERTIFICATE_HINT
 
 _STATUS: Final = "`kvorumctl cluster status`"
 
@@ -64,6 +65,9 @@ def _next_step(changes: Changes, role: Role, given: Values, configured: Configur
     login = f"`. {env}` and " if changes.read(env) else ""
     if given.get("force-new-cluster") == "true":
         return f"before any other member starts, run `{END_RECOVERY}`"
+    rejections = [error for error in configured.peers.errors if CERTIFICATE_HINT in error]
+    if configured.awaits_init and rejections:
+        return f"correct the peer certificates, and repeat this command: {rejections[0]}"
     if configured.awaits_init:
         return f"install the other members. For a new cluster, then run {login}`kvorumctl cluster init`"
     if role == BACKUP:

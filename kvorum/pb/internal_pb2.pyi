@@ -17,6 +17,7 @@ class Cause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REPLACED: _ClassVar[Cause]
     DAMAGED: _ClassVar[Cause]
     ABANDONED: _ClassVar[Cause]
+    PERMITTED: _ClassVar[Cause]
 NO_CAUSE: Cause
 JOINED: Cause
 BARRED: Cause
@@ -24,6 +25,7 @@ RELEASED: Cause
 REPLACED: Cause
 DAMAGED: Cause
 ABANDONED: Cause
+PERMITTED: Cause
 
 class Founding(_message.Message):
     __slots__ = ("members",)

@@ -53,7 +53,7 @@ class Listeners:
                 http2=http if listener.is_secure else None,  # with TLS, HTTP clients may also negotiate HTTP/2 (HT21)
                 request_context=front.calls.request_context,
                 on_violation=violations.report,
-                is_ready=lambda: bool(front.member.leader),
+                is_ready=lambda: bool(front.member.leader) and not front.member.is_joining,
                 pool=front.pool,
             )
         for server in self.servers:

@@ -23,6 +23,7 @@ from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.node.front.auth.tokens import RejectAllTokens, TokenResolver
 from kvorum.node.front.keyspaces.calls import KeyspaceCalls
+from kvorum.node.join import rejections
 from kvorum.node.links.requests import (
     INTERNAL_USER,
     MAX_NAME_BYTES,
@@ -129,6 +130,8 @@ class Member:
     """An election has just displaced a working leader, as in a transfer: `hasleader` calls are not rejected yet."""
     cluster_version: str = ""
     is_learner: bool = False
+    is_joining: bool = False
+    """It is a learner that the leader will promote. Clients may list it, since it replaces a voter."""
     members: frozenset[int] = frozenset()
     """The IDs of all members, as of the applied index."""
     voters: frozenset[int] = frozenset()
@@ -216,7 +219,7 @@ def with_admission(
 
     def handle(call: ServerCall, head: CallHeaders, message: bytes) -> None:
         if member.is_learner and not learner_serves(message):
-            call.fail(*errors.NOT_SUPPORTED_FOR_LEARNER)
+            call.fail(*(rejections.joining_status(head) if member.is_joining else errors.NOT_SUPPORTED_FOR_LEARNER))
             return
         if member.calls.auth_enabled:
             cached = member.metadata_cache.get((id(head.metadata), call.peer.auth_name))
@@ -273,6 +276,9 @@ def _cache_caller(member: Member, head: CallHeaders, call: ServerCall, caller: C
 
 def admit_stream(member: Member, stream: ReplyStream, head: CallHeaders) -> Caller | None:
     """The admission checks for a stream; learners serve none. Returns None after rejecting the stream."""
+    if member.is_joining:
+        rejections.reject_stream(stream, head, rejections.CATCHING_UP)
+        return None
     caller = errors.NOT_SUPPORTED_FOR_LEARNER if member.is_learner else check_metadata(member, head, "stream")
     if isinstance(caller, Caller):
         caller = with_credentials(member, caller, head, stream.peer)

@@ -49,6 +49,7 @@ class Publisher:
         for peer in state.members:
             if peer.ID == member.member_id:
                 member.is_learner = peer.isLearner
+                member.is_joining = peer.isLearner and peer.ID in state.join.joining
                 if self.attributes is None:
                     self._published = bool(peer.name)
         self.advance()

@@ -13,7 +13,7 @@ from kvorum.base.wire.grpc.head import Head
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError, Code
 from kvorum.node.config import PeerTls
-from kvorum.node.join.waiting import JOIN_REQUEST, JOIN_SEND, JOIN_UPLOAD, Call
+from kvorum.node.join.waiting import CERTIFICATE_HINT, JOIN_REQUEST, JOIN_SEND, JOIN_UPLOAD, Call
 from kvorum.node.raft.peers.channel import CONNECT_TIMEOUT_S, peer_channel
 from kvorum.pb.join_pb2 import JoinResponse, JoinStatus
 
@@ -62,7 +62,7 @@ def _explain(code: int, text: str) -> str:
     if code == Code.UNIMPLEMENTED:
         return "it does not run with --join, or this is not its peer port"
     if "certificate" in text.lower() or "unknown ca" in text.lower():
-        return f"{text} (do both members have the same --cluster-secret or peer CA?)"
+        return f"{text} {CERTIFICATE_HINT}"
     return text
 
 

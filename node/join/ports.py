@@ -1,6 +1,7 @@
 """The listeners of a member that serves no clients, because it is waiting or a witness.
 
-Every call fails with the reason. The member is live but not ready, so that an orchestrator does not restart it.
+Every call fails, as `rejections.py` describes. The member is live but not ready, so that an orchestrator does not
+restart it.
 """
 
 import asyncio
@@ -8,22 +9,26 @@ import os
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import orjson
 
 from kvorum.base.protocol import methods
 from kvorum.base.protocol.keyspaces import ROUTES
+from kvorum.base.protocol.limits import WAITING_HEADER
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.call import ServerCall
-from kvorum.base.wire.exchange import TEXT, Exchange, Request
+from kvorum.base.wire.exchange import JSON, TEXT, Exchange, Request
+from kvorum.base.wire.grpc.head import Head
+from kvorum.base.wire.grpc.server_calls import ServerStream
 from kvorum.base.wire.limits import ServerLimits
-from kvorum.base.wire.routes import UnaryHandler
+from kvorum.base.wire.routes import StreamOpen, UnaryHandler
 from kvorum.base.wire.server import Server
 from kvorum.base.wire.transport.acceptor import Acceptor, RejectionLog, Tls
 from kvorum.errors import MEMBER_WAITING, Code
 from kvorum.node import tls
 from kvorum.node.config import Config
+from kvorum.node.join import rejections
 from kvorum.node.links.stats import SERIES
 from kvorum.node.processes.child import Listener, ListenerKind
 
@@ -47,7 +52,9 @@ class WaitingPorts:
         # A stream is rejected at its headers, so unary methods are served as streams too and no body is read.
         paths = [path for paths in methods.BY_SERVICE.values() for path in paths if path not in unary]
         named_paths = [ROUTES + path for path in paths]
-        streams = dict.fromkeys([*paths, *named_paths], self.reject_stream)
+        streams: dict[str, StreamOpen] = dict.fromkeys([*paths, *named_paths], self._reject_unary)
+        for path in (*methods.STREAMING, *(ROUTES + path for path in methods.STREAMING)):
+            streams[path] = self.reject_stream
         clients = Server(unary=unary, streams=streams, limits=LIMITS, http1=self, http2=self, is_ready=lambda: False)
         servers = {ListenerKind.METRICS: Server(unary={}, streams={}, http1=self)}
         if peers is not None:
@@ -85,8 +92,11 @@ class WaitingPorts:
     def reject_call(self, call: ServerCall, _head: object, _message: bytes) -> None:
         call.fail(Code.UNAVAILABLE, self._text)
 
-    def reject_stream(self, stream: Any, _head: object) -> None:
-        stream.end(Code.UNAVAILABLE, self._text)
+    def reject_stream(self, stream: ServerStream, head: Head) -> None:
+        rejections.reject_stream(stream, head, self._reason())
+
+    def _reject_unary(self, stream: ServerStream, head: Head) -> None:
+        stream.end(*rejections.waiting_status(head, self._reason()))
 
     def handle(self, exchange: Exchange) -> None:
         request = Request(exchange)
@@ -96,5 +106,8 @@ class WaitingPorts:
             request.text(200, f"# HELP {_METRIC} {SERIES[_METRIC].help}\n# TYPE {_METRIC} gauge\n{_METRIC} 1\n")
         elif request.path == "/health":
             request.respond(503, (TEXT,), orjson.dumps({"health": "false", "reason": self._text}) + b"\n")
+        elif request.path.startswith(("/v2/", "/v3")):  # as the JSON gateway's errors, which clients fail over on
+            body = orjson.dumps({"code": int(Code.UNAVAILABLE), "message": self._text})
+            request.respond(503, (JSON, (WAITING_HEADER.encode(), b"true")), body)
         else:
             request.text(503, self._text + "\n")

@@ -6,6 +6,10 @@ rules retain nothing between requests. A member repeats its request, and each on
     lost data       the predecessor is removed -> the newcomer is added as a learner -> START
     damaged data    the member is removed -> DISCARD -> it returns as a newcomer
 
+If the peer port does not prove membership, a newcomer needs root's *permission* for its peer URLs: a member that root
+has added there and that has never started, or a removal with --may-rejoin. The leader removes such a member like any
+predecessor, but with the cause PERMITTED. The permission then is that departure, which the newcomer's addition deletes.
+
 The leader removes a member only at the request of that member, or of a newcomer at its address. It never removes a
 voter for being down, because that member may return and be needed for a quorum. The one exception is a joining learner
 that is down and blocks a repair: it has no vote, and it joins again by itself.
@@ -16,6 +20,7 @@ from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
 from kvorum.base.durations import format_duration
+from kvorum.base.protocol.admission import NEEDS_PERMISSION, Admission
 from kvorum.node.capabilities import JOIN, required_by
 from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.links.requests import Op
@@ -58,6 +63,7 @@ class LeaderView(NamedTuple):
     is_suspect: bool = False
     """A CORRUPT alarm leaves it open whether the leader's data is intact, so no new member may copy it."""
     quota_use: QuotaUse = QuotaUse()
+    admission: Admission = Admission.AUTOMATIC
 
 
 def wait(reason: str) -> JoinResponse:
@@ -79,8 +85,7 @@ def admit(request: JoinRequest, reached_urls: Collection[str], view: LeaderView)
         return JoinResponse(result=JoinResponse.START, members=membership.members())
     if missing := required_by(membership.store_format) - set(request.capabilities):
         return wait(f"the cluster requires capabilities that this release lacks: {', '.join(sorted(missing))}")
-    urls = set(request.peer_urls)
-    predecessors = [member for member in membership.members() if not urls.isdisjoint(member.peerURLs)]
+    predecessors = _members_at(request.peer_urls, membership)
     for member in membership.members():
         if member.name == request.name and member not in predecessors:
             return wait(f"{_describe(member)} has this name at another address; remove it, or choose another name")
@@ -90,7 +95,11 @@ def admit(request: JoinRequest, reached_urls: Collection[str], view: LeaderView)
         return wait(reason)
     if reason := _quota_obstacle(request, view):
         return wait(reason)
-    return _replace(predecessors[0], reached_urls, view) if predecessors else _add(request, view)
+    if predecessors and _may_be_running(predecessors[0], reached_urls, view):
+        return wait(f"{_describe(predecessors[0])} has this member's peer URL, and may still be running")
+    if view.admission in NEEDS_PERMISSION and not _is_permitted(request, membership):
+        return wait(_permission_hint(request, view))
+    return _replace(predecessors[0], view) if predecessors else _add(request, view)
 
 
 def _quota_obstacle(request: JoinRequest, view: LeaderView) -> str:
@@ -102,12 +111,29 @@ def _quota_obstacle(request: JoinRequest, view: LeaderView) -> str:
     return view.quota_use.join_obstacle(request.quota_flag)
 
 
-def _replace(predecessor: Member, reached_urls: Collection[str], view: LeaderView) -> Decision:
-    if predecessor.ID in view.connected or set(reached_urls).isdisjoint(predecessor.peerURLs):
-        return wait(f"{_describe(predecessor)} has this member's peer URL, and may still be running")
+def _may_be_running(predecessor: Member, reached_urls: Collection[str], view: LeaderView) -> bool:
+    return predecessor.ID in view.connected or set(reached_urls).isdisjoint(predecessor.peerURLs)
+
+
+def _is_permitted(request: JoinRequest, membership: Membership) -> bool:
+    """Whether one permission covers all of the newcomer's peer URLs, so that none leads the log elsewhere."""
+    join = membership.join
+    unstarted = [member for member in membership.members() if not membership.version_of(member.ID)]
+    permitted = [member.peerURLs for member in unstarted if member.ID not in join.joining]
+    permitted += [left.peer_urls for left in join.departures if left.cause in (Cause.PERMITTED, Cause.RELEASED)]
+    return any(set(request.peer_urls).issubset(urls) for urls in permitted)
+
+
+def _permission_hint(request: JoinRequest, view: LeaderView) -> str:
+    cause = NEEDS_PERMISSION[view.admission]
+    return f"{cause}, so a join needs root's permission: at a running member, {_add_steps(request, view)}"
+
+
+def _replace(predecessor: Member, view: LeaderView) -> Decision:
     if reason := _quorum_obstacle(predecessor, view):
         return wait(reason)
-    return Change(Op.MEMBER_REMOVE, MemberChange(ID=predecessor.ID, cause=Cause.REPLACED))
+    cause = Cause.PERMITTED if view.admission in NEEDS_PERMISSION else Cause.REPLACED
+    return Change(Op.MEMBER_REMOVE, MemberChange(ID=predecessor.ID, cause=cause))
 
 
 def _add(request: JoinRequest, view: LeaderView) -> Decision:
@@ -122,7 +148,7 @@ def _add(request: JoinRequest, view: LeaderView) -> Decision:
     if len(members) >= MAX_MEMBERS:
         return wait(f"the cluster has {len(members)} members, which is the limit")
     # A learner that is down does not count. A repair is exempt: an operator's learner would block it for good.
-    is_repair = not causes.isdisjoint((Cause.DAMAGED, Cause.REPLACED))
+    is_repair = not causes.isdisjoint((Cause.DAMAGED, Cause.REPLACED, Cause.PERMITTED))
     learners = [member for member in members if member.isLearner and member.ID in view.recently_seen]
     if len(learners) >= max(view.max_learners, 1) and not is_repair:
         return wait(f"--max-learners allows no further learner beside {', '.join(map(_describe, learners))}")
@@ -151,6 +177,7 @@ def allow_discard(request: JoinRequest, view: LeaderView) -> Decision:
         view.obstacle
         or (_SUSPECT if view.is_suspect else "")
         or upgrade_obstacle(membership)
+        or _manual_repair_hint(member, view)
         or _rate_obstacle(request.id, view)
         or _quorum_obstacle(member, view)
     )
@@ -161,6 +188,14 @@ def allow_discard(request: JoinRequest, view: LeaderView) -> Decision:
             assert learner.ID not in view.recently_seen, "a running learner would be removed"
             return Change(Op.MEMBER_REMOVE, MemberChange(ID=learner.ID, cause=Cause.ABANDONED))
     return Change(Op.MEMBER_REMOVE, MemberChange(ID=request.id, cause=Cause.DAMAGED, unix_s=view.unix_s))
+
+
+def _manual_repair_hint(member: Member, view: LeaderView) -> str:
+    """A member is not removed for damage while it could not rejoin by itself."""
+    if view.admission not in NEEDS_PERMISSION:
+        return ""
+    request = JoinRequest(name=member.name, peer_urls=member.peerURLs)
+    return _quorum_obstacle(member, view) or _permission_hint(request, view)
 
 
 def _after_removal(request: JoinRequest, view: LeaderView) -> JoinResponse:
@@ -231,21 +266,31 @@ def _quorum_obstacle(member: Member, view: LeaderView) -> str:
 
 
 def readmit_hint(request: JoinRequest, view: LeaderView) -> str:
-    """The commands that succeed in this state: `member add` needs a free peer URL, and a quorum of the new size."""
-    urls = set(request.peer_urls)
+    """The advice for a member that was removed."""
     if view.obstacle:
         return view.obstacle
-    successors = [member for member in view.membership.members() if not urls.isdisjoint(member.peerURLs)]
-    voters = [voter for voter in view.membership.voters() if voter not in successors]
+    successors = _members_at(request.peer_urls, view.membership)
+    replaced = "".join(f"{_describe(member)} has replaced it, so this may be an old volume; " for member in successors)
+    return f"{replaced}to let it rejoin, {_add_steps(request, view)}"
+
+
+def _members_at(peer_urls: Iterable[str], membership: Membership) -> list[Member]:
+    urls = set(peer_urls)
+    return [member for member in membership.members() if not urls.isdisjoint(member.peerURLs)]
+
+
+def _add_steps(request: JoinRequest, view: LeaderView) -> str:
+    """The commands that succeed in this state: `member add` needs a free peer URL, and a quorum of the new size."""
+    owners = _members_at(request.peer_urls, view.membership)
+    voters = [voter for voter in view.membership.voters() if voter not in owners]
     down = [voter for voter in voters if voter.ID not in view.connected]
     steps = []
     if down and len(voters) - len(down) < _quorum(len(voters) + 1):
         steps.append(f"start or remove {', '.join(map(_describe, down))}")
-    steps += [f"run `kvorumctl member remove {member.ID:x}`" for member in successors]
+    steps += [f"run `kvorumctl member remove {member.ID:x}`" for member in owners]
     arguments = shlex.join((request.name, f"--peer-urls={','.join(request.peer_urls)}"))
     steps.append(f"run `kvorumctl member add {arguments}`")
-    replaced = "".join(f"{_describe(member)} has replaced it, so this may be an old volume; " for member in successors)
-    return f"{replaced}to let it rejoin, {', then '.join(steps)}"
+    return ", then ".join(steps)
 
 
 def update_hint(member_id: int, peer_urls: Iterable[str]) -> str:

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable
-from functools import partial
 
 from kvorum.base.net.urls import parse_url
 from kvorum.base.telemetry.log import Logger
@@ -12,7 +11,7 @@ from kvorum.node.join import calls
 from kvorum.node.join.files import JoinFiles
 from kvorum.node.join.ports import WaitingPorts
 from kvorum.node.join.steps import StepLog
-from kvorum.node.join.trust import trust_obstacle
+from kvorum.node.join.trust import reloading_admission
 from kvorum.node.join.waiting import JOIN_AGREE, JOIN_COMMIT, JOIN_REQUEST, JOIN_STATUS, JOIN_WITHDRAW, Call, KnownPeers
 from kvorum.node.processes.child import ChildContext, ListenerKind
 from kvorum.node.raft.driver import Driver
@@ -38,7 +37,7 @@ class JoinService:
         self.host = JoinHost(
             child.cluster_id,
             time.time,
-            partial(trust_obstacle, config),
+            reloading_admission(config, logger),
             self._discard_obstacle,
             lambda urls: self._files.save_peers(KnownPeers(child.cluster_id, urls)),
             steps,

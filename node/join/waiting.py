@@ -50,6 +50,9 @@ POLL_INTERVAL_S: Final = 0.5
 CALLER_POLLS: Final = 20
 """A cluster counts as running for this many polls after one of its members has connected."""
 
+CERTIFICATE_HINT: Final = "(do both members have the same --cluster-secret or peer CA?)"
+"""Ends the error of a call for which either side has rejected the other's certificate."""
+
 JOIN_STATUS: Final = "/kvorum.Peer/JoinStatus"
 JOIN_AGREE: Final = "/kvorum.Peer/Agree"
 JOIN_COMMIT: Final = "/kvorum.Peer/Commit"
@@ -317,6 +320,8 @@ class WaitingMember:
         for url, status in statuses.items():
             if status.cluster_id:
                 urls_by_cluster.setdefault(status.cluster_id, []).append(url)
+        if not urls_by_cluster and CERTIFICATE_HINT in failures:  # those members may well have data
+            return f"it has no data, and cannot query the listed members with these peer certificates{failures}"
         if not urls_by_cluster and self._settings.read_etcd_copy:
             return "it replaces etcd: once all members do, run `kvorumctl cluster init --from-etcd`"
         if not urls_by_cluster:

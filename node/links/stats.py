@@ -92,8 +92,15 @@ _RAFT: Final = (
     counter("etcd_server_learner_promote_failures", "Learner promotions this member rejected as leader.", "Reason"),
     counter(
         "kvorum_join_changes_total",
-        "Membership changes for --join by this member as leader: added, promoted, replaced, damaged or abandoned.",
+        "Membership changes for --join by this member as leader: added, promoted, replaced, permitted, damaged or "
+        "abandoned.",
         "step",
+    ),
+    gauge(
+        "kvorum_join_admission",
+        "1 for how this member admits others as leader: automatic, no_join, or only with root's permission because of "
+        "shared_ca, allowed_names or unverified peers.",
+        "rule",
     ),
     gauge(
         "kvorum_repairs_in_progress",

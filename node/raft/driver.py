@@ -10,6 +10,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
+from kvorum.base.protocol import admission
+from kvorum.base.protocol.admission import Admission
 from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.config import Config
 from kvorum.node.eligibility import FenceCause
@@ -579,7 +581,7 @@ class Driver:
                 **self._writer.metrics(),
                 **self._reconfiguration.metrics(),
                 **self._leadership.metrics(),
-                **(self._joining.metrics() if self._joining else {}),
+                **(self._joining.metrics() if self._joining else {admission.METRIC: [[[Admission.NO_JOIN], 1]]}),
                 "etcd_server_proposals_committed_total": commit,
                 "etcd_server_has_leader": int(leader != NO_MEMBER),
                 "etcd_server_is_leader": int(leader == self._id),

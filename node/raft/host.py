@@ -4,6 +4,7 @@ from collections.abc import Callable
 from random import Random
 from typing import NamedTuple, Protocol
 
+from kvorum.base.protocol.admission import Admission
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.timers import CallLater, CallSoon
 from kvorum.node.join.steps import StepLog
@@ -53,8 +54,8 @@ class JoinHost(NamedTuple):
 
     cluster_id: int
     unix_s: Callable[[], float]
-    trust_obstacle: Callable[[], str]
-    """Why a connection to the peer port does not prove that its client is a member."""
+    admission_with_auth: Callable[[], Admission]
+    """AUTOMATIC if a connection to the peer port proves that its client is a member."""
     discard_obstacle: Callable[[], str]
     """Why this member could not discard its data."""
     save_peers: Callable[[tuple[str, ...]], None]

@@ -15,6 +15,8 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum.base.net.urls import Url, parse_url
+from kvorum.base.protocol import admission
+from kvorum.base.protocol.admission import NEEDS_PERMISSION, Admission
 from kvorum.node.capabilities import JOIN
 from kvorum.node.cluster_settings import QuotaUse
 from kvorum.node.config import Config
@@ -60,6 +62,7 @@ _STEPS: Final = {
     (Op.MEMBER_REMOVE, Cause.REPLACED): ("replaced", "join.Replace", "removed a member that has lost its data"),
     (Op.MEMBER_REMOVE, Cause.DAMAGED): ("damaged", "join.Remove", "removed a member whose data is damaged"),
     (Op.MEMBER_REMOVE, Cause.ABANDONED): ("abandoned", "join.Abandon", "removed a joining member that is down"),
+    (Op.MEMBER_REMOVE, Cause.PERMITTED): ("permitted", "join.Permit", "admitted a member with root's permission"),
 }
 """The metric's label, the audit log's method and the log message of each automatic change."""
 
@@ -233,7 +236,8 @@ class Joining:
         )
         if isinstance(decision, JoinResponse):
             return decision
-        if self._host.trust_obstacle() and self._defer_until_reported(node, request.id, deferred):
+        depends_on_auth = self._host.admission_with_auth() in NEEDS_PERMISSION
+        if depends_on_auth and self._defer_until_reported(node, request.id, deferred):
             return rules.wait(_NOT_CAUGHT_UP)
         self._propose(node, decision)
         return rules.wait("a membership change is in progress")
@@ -273,7 +277,14 @@ class Joining:
             obstacle=self._obstacle(),
             is_suspect=self._is_suspect(),
             quota_use=self._quota_use(),
+            admission=self._admission(),
         )
+
+    def _admission(self) -> Admission:
+        """Until apply has reported, authentication counts as enabled."""
+        if self._store is not None and not self._store.auth_enabled:
+            return Admission.AUTOMATIC
+        return self._host.admission_with_auth()
 
     def _obstacle(self) -> str:
         """A member is not removed for damage either while it could not rejoin afterwards."""
@@ -281,9 +292,7 @@ class Joining:
             return "the leader's own data is damaged"
         if self._config.started_with_force:  # its next start would remove the newcomers, which might carry on alone
             return "the leader runs with --force-new-cluster; restart it without that flag"
-        if self._store is None:
-            return _NOT_CAUGHT_UP
-        return self._host.trust_obstacle() if self._store.auth_enabled else ""
+        return _NOT_CAUGHT_UP if self._store is None else ""
 
     def _is_suspect(self) -> bool:
         """Whether a CORRUPT alarm may be this leader's fault: no repair accounts for it.
@@ -404,4 +413,5 @@ class Joining:
             "kvorum_join_changes_total": [[[label], self._counts[label]] for label, _, _ in _STEPS.values()],
             "kvorum_repairs_in_progress": [[labels, 1] for labels in repairs],
             "kvorum_repair_needed": int(bool(self.damage)),
+            admission.METRIC: [] if self._store is None else [[[self._admission()], 1]],
         }

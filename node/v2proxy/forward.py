@@ -14,7 +14,7 @@ import h11
 import orjson
 
 from kvorum.base.net.urls import Url
-from kvorum.base.protocol.limits import V2_FORM_FACTOR
+from kvorum.base.protocol.limits import V2_FORM_FACTOR, WAITING_HEADER
 from kvorum.base.runtime.memory import shares
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.wire.exchange import JSON, Request
@@ -145,12 +145,12 @@ class Forwarder:
                 )
             except h11.LocalProtocolError as error:
                 raise ProxyError(400, "invalid_request", f"proxy: {error}") from None
-            if await self._try_member(url, request, head, body):
+            if await self._try_member(url, request, head, body, is_last=url == urls[-1]):
                 return
         raise ProxyError(502, "failed_getting_response", f"proxy: unable to get response from {len(urls)} endpoint(s)")
 
     async def _try_member(
-        self, url: Url, request: Request, head: h11.Request, body: bytearray, *, fresh: bool = False
+        self, url: Url, request: Request, head: h11.Request, body: bytearray, *, is_last: bool, fresh: bool = False
     ) -> bool:
         """Returns False if the next member may be tried. Raises ProxyError."""
         started_s = self._loop.time()
@@ -164,6 +164,9 @@ class Forwarder:
             response = await connection.send_request(head, body)
             if response.status_code == LOOP_DETECTED:
                 self._mark_failed(url, "the URL leads back to this proxy")
+                return False
+            if not is_last and WAITING_HEADER.lower().encode() in dict(response.headers):
+                self._endpoints.demote(url)
                 return False
             full_body = await connection.read_all(READ_BYTES) if _should_buffer(request, response) else None
             self._metrics.count_handled(request.method, response.status_code, self._loop.time() - started_s)
@@ -187,7 +190,7 @@ class Forwarder:
                 raise ProxyError(502, "failed_sending_request", text) from None
         finally:
             self._pool.release(connection, self._loop.time())
-        return is_stale and await self._try_member(url, request, head, body, fresh=True)
+        return is_stale and await self._try_member(url, request, head, body, is_last=is_last, fresh=True)
 
     async def _stream_response(self, connection: Connection, request: Request) -> None:
         exchange = request.exchange

@@ -15,7 +15,7 @@ from kvorum.base.protocol.methods import CAMPAIGN, HASH, HASH_KV, HEALTH_WATCH, 
 from kvorum.base.protocol.request_kinds import is_release
 from kvorum.base.upstream.interfaces import Call, Transport
 from kvorum.base.upstream.standby import DEADLINE_MARGIN_S
-from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S
+from kvorum.base.upstream.upstream import RETRY_TIMEOUT_S, is_not_serving
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc import codec
@@ -263,7 +263,8 @@ class Relay:
         rejected = text in NOT_ACTIVE_MESSAGES and self._can_fail_over()
         if rejected and time.monotonic() > self._sent_at + ACCEPTED_S:
             self._retry_deadline = 0.0  # a waiting call may outlast several moves
-        if code == Code.UNAVAILABLE and (unsent or got_no_response or rejected) and self._may_retry():
+        is_temporary = code == Code.UNAVAILABLE and (unsent or got_no_response or rejected)
+        if (is_temporary or (is_not_serving(text) and self._has_time_left())) and self._may_retry():
             self._loop.call_later(RETRY_PAUSE_S, self._retry)
         else:
             if self._response_filter is not None:
@@ -310,11 +311,12 @@ class Relay:
         elif self._response_filter is not None:
             self._response_filter.end(Code.CANCELLED)
 
+    def _has_time_left(self) -> bool:
+        return self._deadline_at is None or time.monotonic() + DEADLINE_MARGIN_S < self._deadline_at
+
     def _can_fail_over(self) -> bool:
         """Whether the call can start again at the active cluster."""
-        if self._replied or (
-            self._deadline_at is not None and time.monotonic() + DEADLINE_MARGIN_S >= self._deadline_at
-        ):
+        if self._replied or not self._has_time_left():
             return False
         if self.path not in (LOCK, CAMPAIGN):
             return self.path in IDEMPOTENT_STREAMS

@@ -6,6 +6,7 @@ from dataclasses import replace
 from functools import partial
 
 from kvorum.base.net.urls import parse_url
+from kvorum.base.protocol.admission import Admission
 from kvorum.node import corruption
 from kvorum.node.config import Join
 from kvorum.node.corruption import PeerHash, StoreHash
@@ -54,7 +55,7 @@ class JoinCluster(Cluster):
         member.join_host = JoinHost(
             self.cluster_id,
             lambda: 1.7e9 + self.scheduler.now_s,
-            str,
+            lambda: Admission.AUTOMATIC,
             str,
             machine.save_peers,
             machine.steps,

@@ -33,3 +33,6 @@ V2_PROXY_HEADER: Final = "X-Kvorum-V2-Proxy"
 
 MAX_QUOTA_USE: Final = 0.8
 """The status reports a cluster or keyspace that uses more than this share of its quota."""
+
+WAITING_HEADER: Final = "X-Kvorum-Waiting"
+"""Marks the HTTP response of a waiting member. It has applied nothing, so another member may get the request."""

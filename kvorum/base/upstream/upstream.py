@@ -27,7 +27,7 @@ from kvorum.base.wire.client import encode_metadata as encode_metadata
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import NO_MESSAGE_TEXT, CallHandler, ClientStream, Fields, Observer, UnaryDone, ignore
 from kvorum.base.wire.limits import ClientLimits
-from kvorum.errors import NOT_ACTIVE_MESSAGES, NOT_SUPPORTED_FOR_LEARNER, Code
+from kvorum.errors import MEMBER_WAITING, NOT_ACTIVE_MESSAGES, NOT_SUPPORTED_FOR_LEARNER, Code
 
 RETRY_TIMEOUT_S: Final = 7.0
 """How long a call is retried: a member's request timeout (P10)."""
@@ -43,6 +43,11 @@ RESET_BURST_S: Final = 5.0
 AGED_CALL_S: Final = 2.0
 """A member closes a connection that resets too many young calls. Abandoned calls are reset at this pace, with bursts of
 so many seconds' worth, and beyond that only once they are old enough not to count."""
+
+
+def is_not_serving(text: str) -> bool:
+    """Whether the error is from a learner or a waiting member. It has applied nothing, and a voter would serve."""
+    return text == NOT_SUPPORTED_FOR_LEARNER.message or text.startswith(MEMBER_WAITING)
 
 
 class DialOptions(NamedTuple):
@@ -174,6 +179,8 @@ class UpstreamStream(ClientStream):
     def finish(self, code: int, text: str, trailers: codec.Metadata) -> None:
         if text in NOT_ACTIVE_MESSAGES:
             self.upstream.on_rejection(self.endpoint)
+        elif is_not_serving(text):
+            self.upstream.avoid(self.endpoint)
         super().finish(code, text, trailers)
 
     def on_message(self, message: bytes) -> None:
@@ -435,6 +442,8 @@ class Upstream:
             self.search.on_rejection(self._endpoint_of.get(pending_call.channel))
             pending_call.retry_until = pending_call.retry_until or self.now() + RETRY_TIMEOUT_S
             return self.search.hold(pending_call, text, pending_call.retry_until)
+        if text.startswith(MEMBER_WAITING):
+            return self.retry_at_voter(pending_call)
         if pending_call.head is not None:
             # The member returned this error. Each other member is tried once.
             pending_call.error_responses += 1
@@ -469,7 +478,7 @@ class Upstream:
         return path in IDEMPOTENT
 
     def retry_at_voter(self, pending_call: PendingCall) -> bool:
-        """Resends a call that a learner has rejected without executing it. Returns whether it was resent."""
+        """Resends a call that a learner or a waiting member has rejected unexecuted. Returns whether it was resent."""
         endpoint = self._endpoint_of.get(pending_call.channel)
         pending_call.error_responses += 1
         if (

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
-from kvorum.base.protocol import v2_exposure
+from kvorum.base.protocol import admission, v2_exposure
 from kvorum.errors import MEMBER_WAITING, NO_LEADER
 from kvorum.pb.clients_pb2 import ServerProcess
 
@@ -23,6 +23,7 @@ REPORTED_SERIES: Final = (
     *("kvorum_force_new_cluster", "kvorum_cluster_secret_usable", "etcd_network_known_peers"),
     *("kvorum_keyspaces", "kvorum_keyspaces_in_condition", "kvorum_keyspaces_caught_up_timestamp_seconds"),
     "kvorum_backup_silence_seconds",
+    admission.METRIC,
     *("kvorum_member_setting", "kvorum_cluster_setting", "kvorum_disk_full", v2_exposure.METRIC),
 )
 """The metrics that a member adds to its report for the console, whose other fields supply the remaining facts."""
@@ -124,6 +125,8 @@ class Facts:
     """An `Exposure` other than NONE, if it serves v2 without --allow-v2-without-auth."""
     has_only_v3_auth: bool = False
     has_removed_members: bool = False
+    admission: str = ""
+    """An `Admission`; empty if it reports none."""
     missing_members: set[str] = field(default_factory=set)
     """The peer URLs in its --join list that have no member."""
     keyspaces: dict[str, int] = field(default_factory=dict)
@@ -184,6 +187,8 @@ class Facts:
             self.cluster_settings[labels["name"]] = labels["value"]
         elif name == "kvorum_keyspace_state":
             self.state = labels["state"]
+        elif name == admission.METRIC:
+            self.admission = labels["rule"]
         elif name == "kvorum_join_missing_members":
             self.missing_members.add(labels["peer_url"])
         elif name == "kvorum_keyspaces":

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from kvorum.base.cli.tables import format_size
 from kvorum.base.escapes import escape
+from kvorum.base.protocol.admission import NEEDS_PERMISSION, Admission
 from kvorum.base.protocol.cluster_settings import QUOTA
 from kvorum.base.protocol.limits import MAX_QUOTA_USE
 from kvorum.base.protocol.v2_exposure import Exposure
@@ -20,6 +21,12 @@ from kvorum.server.status.backup import BackupState
 from kvorum.server.status.certificates import Certificates, label_of
 from kvorum.server.status.drift import find_drift, own_quota_step
 from kvorum.server.status.facts import Facts
+from kvorum.server.status.replacement import (
+    judge_replacement,
+    lost_disk_step,
+    peer_trust_findings,
+    replacement_commands,
+)
 
 MAX_LAG_ENTRIES: Final = 1000
 """Members are not sampled at the same instant, so under load each seems to trail by some entries."""
@@ -108,7 +115,7 @@ _V2_PROBLEMS: Final[dict[str, tuple[str, str, str]]] = {
 NOTICES: Final = frozenset(
     {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
     | {"proxy", "no_auth", "keyspaces_no_retention", "no_proxy", "proxy_reload", "client_certificate"}
-    | {"rotation", "backup_awaited", "v2_denied", "keyspaces_near_quota"}
+    | {"rotation", "backup_awaited", "v2_denied", "keyspaces_near_quota", "peer_trust"}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
@@ -135,6 +142,7 @@ class Cluster:
         self._membership_error = membership_error
         self._responding = responding = [member for member in members if not member.error]
         self._voters = [member for member in members if member.id and not member.is_learner]
+        self._replacement = judge_replacement(self._voters)
         self._quorum = len(self._voters) // 2 + 1
         # Without pre-vote, a member that is cut off raises its term, so only terms that have a leader count.
         self._term = max((member.term for member in responding if member.has_leader), default=0)
@@ -166,6 +174,7 @@ class Cluster:
             "voters": len(self._voters) if is_known else None,
             "healthy_voters": len(self._healthy_voters) if is_known else None,
             "failures_tolerated": max(0, spare_voters) if is_known else None,
+            "replacement": self._replacement._asdict(),
             "members": [self._member_summary(member) for member in self._members],
             "proxies": self._proxies,
             "repairs": [{"peer_url": url, "step": step} for url, step in sorted(self._newest.repairs.items())],
@@ -237,7 +246,7 @@ class Cluster:
             return problem("waiting", "is waiting", member.error.removeprefix(MEMBER_WAITING))
         if member.error:
             step = (
-                "Start it, or read its log. With --join, it also starts from an empty disk. "
+                f"Start it, or read its log. {lost_disk_step(self._replacement, member)} "
                 f"If it will never return, run `kvorumctl member remove {member.id}`."
             )
             if self._membership_error:
@@ -247,6 +256,8 @@ class Cluster:
             return problem("unreachable", f"is not responding: {member.error}", step)
         if member.needs_repair:
             step = "Its log names the damage, and the reason if the repair cannot start yet."
+            if member.admission in NEEDS_PERMISSION and self._replacement.mode == "manual":
+                step = f"Its log names the damage. To repair it, run {replacement_commands(member)}."
             return problem("repair_needed", "has damaged data and waits for its repair", step)
         if member.is_store_failing:
             step = "After an I/O error, free space or repair the disk. After corruption, replace the member."
@@ -283,6 +294,7 @@ class Cluster:
             yield from self._membership_problems()
         for drift in find_drift(self._responding, self._newest.cluster_settings):
             yield Problem("settings", *drift)
+        yield from starmap(Problem, peer_trust_findings(self._responding))
         yield from self._v2_problems()
         yield from self._replication_problems()
         yield from self._keyspace_problems()
@@ -330,8 +342,10 @@ class Cluster:
             step = "Start each missing member, or read its log. If it will never return, take it out of --join."
             yield Problem("missing_members", f"--join lists {', '.join(sorted(missing))}, without a member", step)
         elif voters % 2 == 0 and self._newest.has_removed_members:
+            # With --join, the added member is a learner until it has caught up, and needs no promotion.
+            flag = " --learner" if self._newest.admission in ("", Admission.NO_JOIN) else ""
             step = (
-                "To finish a replacement, run `kvorumctl member add NAME --learner --peer-urls=URL`, and start that "
+                f"To finish a replacement, run `kvorumctl member add NAME{flag} --peer-urls=URL`, and start that "
                 "member with an empty data directory. To shrink the cluster instead, remove one more voter."
             )
             if learner := next((member for member in self._members if member.is_learner), None):

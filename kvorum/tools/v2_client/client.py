@@ -21,7 +21,10 @@ from kvorum.base.quoting import quoted
 from kvorum.base.upstream.endpoints import parse_endpoint
 from kvorum.base.wire.tls import HTTP1_ALPN, client_context
 from kvorum.base.wire.tls.causes import with_advice
+from kvorum.errors import MEMBER_WAITING
 from kvorum.tools.v2_client.responses import Event, Response, V2Error
+
+_NOT_APPLIED: Final = (b'"cause":"kvorum: request not applied', b'"message":"' + MEMBER_WAITING.encode())
 
 RESPONSE_BYTES: Final = 2**31 - 1
 """The default limit of a response body, as for v3: a listing holds a whole subtree."""
@@ -186,7 +189,7 @@ class Client:
                 if response.status < 500 or any_status:
                     return response
                 text = _server_error(self.endpoints[0], response)  # 501 is from a read-only proxy
-                was_sent = response.status != 501 and b'"cause":"kvorum: request not applied' not in response.body
+                was_sent = response.status != 501 and not any(mark in response.body for mark in _NOT_APPLIED)
                 raise _AttemptFailed(text, was_sent=was_sent, was_rejected=True)
             except _AttemptFailed as error:
                 failures.append(error)

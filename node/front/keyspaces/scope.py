@@ -118,6 +118,7 @@ class Scope:
     def sync_cluster_state(self, member: Member) -> None:
         scoped = self.member
         scoped.term, scoped.leader, scoped.is_learner = member.term, member.leader, member.is_learner
+        scoped.is_joining = member.is_joining
         scoped.is_changing_leader = member.is_changing_leader
 
     def close_streams(self, status: Status) -> None:

@@ -17,6 +17,7 @@ LOST = (Code.UNAVAILABLE, "connection lost")
         (PUT, LOST, True, Action.FAIL_MAYBE_APPLIED),
         (PUT, errors.NO_LEADER, True, Action.RETRY),
         (PUT, errors.REQUEST_TOO_MANY_REQUESTS, True, Action.RETRY),
+        (PUT, (Code.UNAVAILABLE, f"{errors.MEMBER_WAITING}it has no data"), True, Action.RETRY),
         (PUT, errors.NO_SPACE, True, Action.FAIL_MAYBE_APPLIED),
         (PUT, errors.INVALID_AUTH_TOKEN, True, Action.RELOGIN),
         (PUT, errors.LEASE_NOT_FOUND, True, Action.FAIL),

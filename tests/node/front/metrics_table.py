@@ -184,6 +184,7 @@ KVORUM_SERIES: Final = {
     "kvorum_certificate_expiry_timestamp_seconds",
     *("kvorum_join_changes_total", "kvorum_member_waiting", "kvorum_repair_needed", "kvorum_repairs_in_progress"),
     *("kvorum_cluster_secret_usable", "kvorum_force_new_cluster", "kvorum_join_missing_members"),
+    "kvorum_join_admission",
     *("kvorum_keyspace_condition", "kvorum_keyspaces_in_condition"),
     *("kvorum_client_certificate_expiry_connections", "kvorum_client_untrusted_connections", "kvorum_revoked_names"),
     *("kvorum_backup_silence_seconds", "kvorum_v2_without_auth"),

@@ -488,3 +488,12 @@ def test_p16_shutdown_closes_each_stream_once() -> None:
     handler.on_renewed(0, LATE)
     assert stream.sent == []
     assert front.member.streams == {}
+
+
+def test_m26_joining_learner_rejects_streams_as_temporary() -> None:
+    front = Front()
+    front.member.is_learner = front.member.is_joining = True
+    stream = Stream()
+    lease.KeepAliveStream.opener(front.member)(stream, Head())
+    code, text = stream.end_status
+    assert code == errors.Code.UNAVAILABLE and text.startswith(errors.MEMBER_WAITING)

@@ -165,14 +165,14 @@ def test_cluster_with_join_loses_no_write_in_a_rolling_upgrade_a_mixed_repair_an
         cluster.assert_hashes_equal()
 
 
-def test_with_authentication_a_plaintext_peer_port_admits_nobody(tmp_path):
+def test_with_authentication_a_plaintext_peer_port_admits_nobody_without_permission(tmp_path):
     with machines(tmp_path, 1, secure=False) as cluster:
         cluster.create()
         cluster.ctl("user add root:secret")
         cluster.ctl("auth enable")
         newcomer = cluster.new_machine()
         newcomer.launch()
-        newcomer.wait_until_waiting("requires peer mTLS with a CA that the client port does not trust")
+        newcomer.wait_until_waiting("the peer port does not verify certificates, so a join needs root's permission")
         assert len(cluster.ctl("--user=root:secret member list").splitlines()) == 1
 
 

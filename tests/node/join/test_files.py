@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvorum.base.protocol.admission import Admission
 from kvorum.base.runtime.exit import PermanentFailure
 from kvorum.node import datadir
 from kvorum.node.datadir import NEW_WAL_BYTES, DataDirError
@@ -14,7 +15,7 @@ from kvorum.node.identity import InitialMember, MemberIdentity, read_identity, w
 from kvorum.node.join import files as files_module
 from kvorum.node.join.files import JoinFiles
 from kvorum.node.join.server import wait_for_identity
-from kvorum.node.join.trust import trust_obstacle
+from kvorum.node.join.trust import admission_with_auth, reloading_admission
 from kvorum.node.join.waiting import Candidate
 from kvorum.node.raft.wal.segment import segment_name
 from ops.certificates import CertificateSpec, Validity, ensure_certificates
@@ -130,18 +131,28 @@ def test_peer_port_proves_membership_only_with_mtls_and_a_ca_of_its_own(tmp_path
         "".join((tmp_path / name / "ca.pem").read_text() for name in ("clients", "peers"))
     )
 
-    def obstacle(client_ca, peer_ca):
+    def settings(client_ca, peer_ca, *flags):
         files = ("--cert-file=c", "--key-file=k", "--peer-cert-file=c", "--peer-key-file=k")
         cas = (f"--trusted-ca-file={tmp_path / client_ca}", f"--peer-trusted-ca-file={peer_ca and tmp_path / peer_ca}")
-        return trust_obstacle(config("--address=a", "--join=a", *files, *cas))
+        return config("--address=a", "--join=a", *files, *cas, *flags)
 
-    assert obstacle("clients/ca.pem", "peers/ca.pem") == ""
-    for client_ca, peer_ca in (("peers/ca.pem",) * 2, ("both.pem", "peers/ca.pem"), ("clients/ca.pem", "both.pem")):
-        assert "are related" in obstacle(client_ca, peer_ca)
-    assert "does not verify" in obstacle("clients/ca.pem", "")
-    assert "does not verify" in trust_obstacle(config("--address=a", "--join=a"))
-    assert "does not verify" in trust_obstacle(config("--address=a", "--join=a", "--peer-auto-tls"))
-    assert "cannot read" in obstacle("clients/ca.pem", "missing.pem")
+    for found, expected in (
+        (settings("clients/ca.pem", "peers/ca.pem"), Admission.AUTOMATIC),
+        (settings("peers/ca.pem", "peers/ca.pem"), Admission.SHARED_CA),
+        (settings("both.pem", "peers/ca.pem"), Admission.SHARED_CA),
+        (settings("clients/ca.pem", "both.pem"), Admission.SHARED_CA),
+        (settings("peers/ca.pem", "peers/ca.pem", "--peer-cert-allowed-cn=m"), Admission.ALLOWED_NAMES),
+        (settings("clients/ca.pem", ""), Admission.UNVERIFIED),
+        (config("--address=a", "--join=a"), Admission.UNVERIFIED),
+        (config("--address=a", "--join=a", "--peer-auto-tls"), Admission.UNVERIFIED),
+    ):
+        assert admission_with_auth(found) is expected
+
+    admission = reloading_admission(settings("clients/ca.pem", "later.pem"), LogCapture().logger)
+    assert admission() is Admission.UNVERIFIED
+    for source, expected in (("both.pem", Admission.SHARED_CA), ("peers/ca.pem", Admission.AUTOMATIC)):
+        (tmp_path / "later.pem").write_text((tmp_path / source).read_text())
+        assert admission() is expected
 
 
 def test_copy_that_an_operator_has_put_back_is_not_overwritten(tmp_path):

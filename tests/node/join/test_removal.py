@@ -5,6 +5,7 @@ from unittest.mock import Mock, call
 
 import pytest
 
+from kvorum.base.protocol.admission import Admission
 from kvorum.node.eligibility import Fence, FenceCause
 from kvorum.node.identity import MemberIdentity
 from kvorum.node.join.steps import StepLog
@@ -26,7 +27,7 @@ WAITING = pytest.mark.parametrize(
 
 @pytest.fixture
 def two(tmp_path):
-    host = JoinHost(CLUSTER, float, str, str, lambda _urls: None, StepLog(LogCapture().logger))
+    host = JoinHost(CLUSTER, float, lambda: Admission.AUTOMATIC, str, lambda _urls: None, StepLog(LogCapture().logger))
     flags = "--join=127.0.0.1:2379", "--address=127.0.0.1:2379", "--strict-reconfig-check=false", "--max-learners=2"
     with closing(Group(tmp_path, *flags, initial_members=(A, B), join_host=host)) as group:
         group.elect(A)

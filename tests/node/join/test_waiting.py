@@ -6,7 +6,15 @@ import pytest
 
 from kvorum.errors import ApiError, Code
 from kvorum.node.join.steps import StepLog
-from kvorum.node.join.waiting import CALLER_POLLS, JOIN_AGREE, JOIN_COMMIT, KnownPeers, Settings, WaitingMember
+from kvorum.node.join.waiting import (
+    CALLER_POLLS,
+    CERTIFICATE_HINT,
+    JOIN_AGREE,
+    JOIN_COMMIT,
+    KnownPeers,
+    Settings,
+    WaitingMember,
+)
 from kvorum.pb.join_pb2 import AgreeRequest, CommitRequest
 from kvorum.pb.rpc_pb2 import Member
 from tests.node.apply.fakes import LogCapture
@@ -191,3 +199,11 @@ def test_member_with_defaults_for_a_new_cluster_creates_one_but_joins_none():
     cluster.wipe(C, has_new_cluster_defaults=True)
     cluster.poll_all()
     assert cluster.members[C].identity is None and "run `kvorum install member` again" in cluster.members[C].reason
+
+
+def test_member_that_cannot_verify_its_peers_does_not_advise_a_new_cluster():
+    members = Members()
+    members.deliver = lambda _call: f"certificate verify failed {CERTIFICATE_HINT}"
+    members.poll_all()
+    reason = members.members[A].reason
+    assert "certificate verify failed" in reason and "cluster init" not in reason

@@ -5,6 +5,7 @@ from contextlib import closing
 import pytest
 
 from kvorum import API_VERSION
+from kvorum.base.protocol.admission import Admission
 from kvorum.node.capabilities import THIS_RELEASE, published_version
 from kvorum.node.join.rules import MAX_MEMBERS
 from kvorum.node.join.steps import StepLog
@@ -16,7 +17,7 @@ from kvorum.pb.join_pb2 import JoinRequest, StoreCondition
 from tests.node.apply.fakes import LogCapture
 from tests.node.raft.driver_group import CLUSTER, MEMBERS, A, B, D, Group, bootstrapped, proposal, url
 
-UNTRUSTED = "the peer port is open to clients"
+UNTRUSTED = "a join needs root's permission"
 BEHIND = "the leader has not caught up yet"
 
 
@@ -49,8 +50,8 @@ class Leader:
 
 @pytest.fixture
 def leader(request, tmp_path):
-    obstacle = getattr(request, "param", UNTRUSTED)
-    host = JoinHost(CLUSTER, float, lambda: obstacle, str, lambda _urls: None, StepLog(LogCapture().logger))
+    admission = getattr(request, "param", Admission.SHARED_CA)
+    host = JoinHost(CLUSTER, float, lambda: admission, str, lambda _urls: None, StepLog(LogCapture().logger))
     with closing(Group(tmp_path, "--join=127.0.0.1:2379", "--address=127.0.0.1:2379", join_host=host)) as group:
         yield Leader(group)
 
@@ -59,7 +60,7 @@ def test_newcomer_is_not_added_between_auth_enable_and_its_report(leader):
     leader.write()
     assert [leader.request(), leader.request()] == [BEHIND, BEHIND]
     leader.report(auth_enabled=True)
-    assert leader.request() == UNTRUSTED
+    assert UNTRUSTED in leader.request()
 
 
 def test_newcomer_is_added_at_its_first_request_to_an_idle_cluster(leader):
@@ -107,7 +108,7 @@ def test_request_does_not_count_after_a_rejection(leader):
     leader.write()
     assert leader.request() == BEHIND
     leader.report(auth_enabled=True)
-    assert leader.request() == UNTRUSTED
+    assert UNTRUSTED in leader.request()
     leader.report(auth_enabled=False)
     leader.write()
     assert leader.request() == BEHIND
@@ -122,7 +123,7 @@ def test_leader_forgets_the_oldest_of_too_many_newcomers(leader):
     assert [leader.request(D), leader.request(D + MAX_MEMBERS)] == [BEHIND, "added"]
 
 
-@pytest.mark.parametrize("leader", [""], indirect=True)
+@pytest.mark.parametrize("leader", [Admission.AUTOMATIC], indirect=True)
 def test_newcomer_on_a_trusted_peer_port_does_not_wait_for_a_report(leader):
     leader.write()
     assert leader.request() == "added"

@@ -331,3 +331,15 @@ async def test_shutdown_closes_watches_and_completes_in_flight_writes(rig):
     writer.write(OK)
     assert await status(client) == 200
     await stopping
+
+
+@in_loop
+async def test_write_that_a_waiting_member_rejects_goes_to_the_next_and_the_last_one_gives_its_reason(rig):
+    waiting = b"HTTP/1.1 503 Service Unavailable\r\nX-Kvorum-Waiting: true\r\nContent-Length: 0\r\n\r\n"
+    await rig.start()
+    members = [await rig.member(), await rig.member()]
+    client, _ = await rig.send("PUT /v2/keys/a")
+    for member in members:
+        _, writer = await next_request(member)
+        writer.write(waiting)
+    assert await status(client) == 503

@@ -253,3 +253,25 @@ async def test_burst_of_abandoned_reads_is_cancelled_without_losing_the_connecti
         call.abandon()
     await poll_until(lambda: not connection.streams)
     assert not connection.closed
+
+
+@pytest.mark.parametrize("path", [LOCK, OBSERVE, RANGE_STREAM])
+@pytest.mark.parametrize(
+    "rejection", [(Code.UNAVAILABLE, f"{errors.MEMBER_WAITING}it has no data"), errors.NOT_SUPPORTED_FOR_LEARNER]
+)
+def test_relayed_call_that_a_member_cannot_serve_goes_to_another_one(path, rejection) -> None:
+    @with_members(2)
+    async def relay(upstream: Upstream, first: FakeMember, second: FakeMember) -> None:
+        async with running_front(upstream) as front:
+            result = StreamResult()
+            call = front.channel.open(path, result)
+            call.send(b"")
+            call.half_close()
+            await poll_until(lambda: first.streams)
+            first.streams[0].end(*rejection)
+            await poll_until(lambda: second.streams)
+            second.streams[0].send(b"served")
+            second.streams[0].end()
+            assert await result.end == (0, "") and result.messages == [b"served"]
+
+    relay()

@@ -222,3 +222,28 @@ async def test_a_write_that_a_learner_rejects_goes_to_a_voter(
     assert await call_upstream(upstream, PUT) == (0, second.address.encode() + b" x")
     second.on_call = first.on_call
     assert (await call_upstream(upstream, PUT))[0] == errors.NOT_SUPPORTED_FOR_LEARNER.code
+
+
+WAITING = (Code.UNAVAILABLE, f"{errors.MEMBER_WAITING}it has no data")
+
+
+@with_members(2)
+async def test_a_write_that_a_waiting_member_rejects_goes_to_another_one(
+    upstream: Upstream, first: FakeMember, second: FakeMember
+) -> None:
+    first.on_call = lambda call, path, message: call.fail(*WAITING)
+    for _ in range(2):
+        assert await call_upstream(upstream, PUT) == (0, second.address.encode() + b" x")
+    assert first.calls == [PUT]
+    second.on_call = first.on_call
+    assert (await call_upstream(upstream, PUT))[0] == Code.UNAVAILABLE
+
+
+@with_members(2)
+async def test_a_stream_that_a_waiting_member_rejects_changes_the_endpoint(
+    upstream: Upstream, first: FakeMember, second: FakeMember
+) -> None:
+    upstream.open(WATCH, StreamResult())
+    await poll_until(lambda: first.streams)
+    first.streams[0].end(*WAITING)
+    await poll_until(lambda: upstream.endpoints.current == second.endpoint)

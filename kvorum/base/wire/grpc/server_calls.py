@@ -502,6 +502,12 @@ class ServerStream(Stream):
         self.handler = self._on_piece_writable = None
         self.connection.end_stream(self, code, text, self.response_started)
 
+    def refuse(self) -> None:
+        """Closes a stream that has no handler yet as unprocessed, which lets gRPC clients repeat it once."""
+        assert self.handler is None and not self.response_started
+        self.route.count_failed(Code.UNAVAILABLE)
+        self.connection.refuse(self)
+
     def pause_reading(self) -> None:
         """Pauses `on_message`; at most one stream window is buffered."""
         self.reading = False

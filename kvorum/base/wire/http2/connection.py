@@ -223,6 +223,10 @@ class Connection(Sender):
         self.out.append(frames.goaway(self._last_served_id(), violation.code, violation.text.encode()))
         self.on_connection_lost(violation.text)
 
+    def refuse(self, stream: Stream) -> None:
+        """Tells the peer that nothing of the stream was processed (section 8.7)."""
+        self._reset(stream, ErrorCode.REFUSED_STREAM)
+
     def _reset(self, stream: Stream, code: int) -> None:
         """Sends RST_STREAM without calling a hook."""
         self._remove_stream(stream)
