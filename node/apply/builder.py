@@ -109,13 +109,15 @@ class ApplyComponents:
             tokens=self._tokens,
             free_bytes=host.free_bytes,
             quota_bytes=lambda: max(0, effective_quota(config, machine.cluster.settings)),
-            on_defragment=self._report_defragmenting,
+            on_defragment=self._on_defragment,
+            must_delay_defragment=lambda: self.space.must_delay_defragment(),
         )
         self.feeds = KeyspaceFeeds(machine.keyspaces, self.links, host.now)
         self.keyspace_metrics = KeyspaceMetrics(machine.keyspaces.named)
 
-    def _report_defragmenting(self, is_in_progress: bool) -> None:
-        """Has the fronts report NOT_SERVING during defragmentation, if the feature gate is enabled (MA19)."""
+    def _on_defragment(self, is_in_progress: bool) -> None:
+        """Makes space for it, and has the fronts report NOT_SERVING meanwhile if the feature gate is enabled (MA19)."""
+        self.space.on_defragment(is_in_progress)
         if STOP_ON_DEFRAGMENT in self.child.config.feature_gates:
             for front in self.fronts:
                 self.links.send_control(front, Kind.DEFRAGMENTING, DEFRAGMENTING.pack(is_in_progress))

@@ -150,7 +150,7 @@ def test_documented_recovery_steps_reclaim_a_disk_filled_with_data(
         assert status in (OK, errors.NO_SPACE)
         return status == OK
 
-    with server_on_small_disk(tmp_path, disk_mib * MIB) as (disk, server), Api(server.address) as api:
+    with server_on_small_disk(tmp_path, disk_mib * MIB) as (_disk, server), Api(server.address) as api:
         no_restart = NoRestartCheck(server)
         count = 0
         while put(api, count):
@@ -160,7 +160,6 @@ def test_documented_recovery_steps_reclaim_a_disk_filled_with_data(
             api(TxnRequest(success=[RequestOp(request_delete_range=DeleteRangeRequest(key=key)) for key in keys_]))
         revision = api(StatusRequest()).header.revision
         api(CompactionRequest(revision=revision, physical=True), timeout_s=RECLAIM_TIMEOUT_S)
-        wait_until(lambda: len(list(disk.host_path.glob("data/member/wal/*.wal"))) == 1, "the WAL to shrink")
         api(DefragmentRequest(), timeout_s=RECLAIM_TIMEOUT_S)
         assert api(StatusRequest()).dbSize < (0.6 if batch == 1 else 1.3) * count * size_bytes
         disarm(api)
@@ -168,6 +167,17 @@ def test_documented_recovery_steps_reclaim_a_disk_filled_with_data(
         assert api(RangeRequest(key=b"0", range_end=b"%07d" % count, count_only=True)).count == count // 2
         assert alarms(api) == []
         no_restart.check()
+
+
+@pytest.mark.root
+def test_defragmentation_gets_the_wals_space_without_an_alarm(with_spare_segment) -> None:
+    disk, server = with_spare_segment
+    with Api(server.address) as api:
+        for number in range(10):
+            api(PutRequest(key=b"a%d" % number, value=VALUE))
+        disk.fill(leave_bytes=19 * MIB)  # This is above the alarm's threshold, and below a rewrite's margin.
+        api(DefragmentRequest(), timeout_s=RECLAIM_TIMEOUT_S)
+        assert len(keys(api, b"a")) == 10
 
 
 @pytest.fixture

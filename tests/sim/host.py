@@ -161,6 +161,9 @@ class SimulatedHost:
         scheduler = self._generation.scheduler
         scheduler.elapsed_s += self._generation.world.settings.slow_delete_s * scheduler.random.uniform(0.9, 1.1)
 
+    def files_on_disk(self, _directory: str) -> list[str]:
+        return []
+
     def free_bytes(self) -> int:
         return 0 if self._generation.member.disk.is_full else 1 << 40
 

@@ -72,6 +72,9 @@ class Host(Protocol):
 
     def free_bytes(self) -> int: ...
 
+    def files_on_disk(self, directory: str) -> list[str]:
+        """The names in a directory; none if it is unreadable, or on another disk than the store."""
+
     def probe_disk(self, size_bytes: int) -> None:
         """Writes, syncs and removes a file of this size next to the store's. For a thread. Raises OSError."""
 
@@ -195,6 +198,13 @@ class ProcessHost:
     def free_bytes(self) -> int:
         disk = os.statvfs(self._db_path)
         return disk.f_bavail * disk.f_frsize
+
+    def files_on_disk(self, directory: str) -> list[str]:
+        try:
+            is_same_disk = Path(directory).stat().st_dev == Path(self._db_path).stat().st_dev
+            return [file.name for file in Path(directory).iterdir()] if is_same_disk else []
+        except OSError:  # The raft process reports a fault of its own directory.
+            return []
 
     def probe_disk(self, size_bytes: int) -> None:
         path = Path(self._db_path, PROBE_NAME)

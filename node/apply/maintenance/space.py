@@ -13,6 +13,7 @@ from kvorum.node.apply.machine.alarms import ALL_KEYSPACES
 from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.maintenance.internal_proposals import InternalProposals
 from kvorum.node.apply.maintenance.scheduler import BackgroundJob
+from kvorum.node.apply.mvcc.engine import BLOB_FILE_BYTES, margin_bytes
 from kvorum.node.apply.writes.flusher import Flusher
 from kvorum.node.cluster_settings import NO_QUOTA, QuotaUse, cluster_quota, effective_quota
 from kvorum.node.links.frames import DISK_PRESSURE, FLUSHED, QUOTA_USE, Kind, Process
@@ -22,6 +23,9 @@ from kvorum.pb.rpc_pb2 import AlarmType
 
 SPACE_CHECK_BYTES: Final = 1 << 20
 """After this many logged bytes, quota and disk space are checked without waiting for the tick."""
+
+WAL_SHRINK_S: Final = 30.0
+"""A defragmentation waits at most this long for the WAL, which keeps the entries that a follower lacks."""
 
 
 @dataclass(eq=False)
@@ -40,6 +44,8 @@ class SpaceMonitor(BackgroundJob):
         self._has_disk_pressure = False
         self._reported_use = QuotaUse()
         self._next_confirmation_at = 0.0
+        self._shrink_deadline: float | None = None
+        """Set during a defragmentation that was short of space when it began."""
         self.is_disk_full = False
         self.unchecked_bytes = 0
         self.flush_at_index = 0
@@ -61,9 +67,9 @@ class SpaceMonitor(BackgroundJob):
             lent_bytes = WAL_SPARE_BYTES if self._has_disk_pressure else 0
             self.is_disk_full = disk_reason(free_bytes - lent_bytes, unflushed_bytes) is not None
             self._check_limits(disk_reason(free_bytes, unflushed_bytes))
-        has_pressure = bool(self.machine.default.alarms.active(AlarmType.NOSPACE)) and (
-            self._has_disk_pressure or free_bytes < PRESSURE_BYTES
-        )
+        has_alarm = bool(self.machine.default.alarms.active(AlarmType.NOSPACE))
+        is_short = has_alarm and (self._has_disk_pressure or free_bytes < PRESSURE_BYTES)
+        has_pressure = is_short or self._shrink_deadline is not None
         if has_pressure != self._has_disk_pressure:
             self._has_disk_pressure = has_pressure
             # Shrinking the WAL takes flushes, which must not start a RocksDB compaction before the operator has deleted
@@ -76,6 +82,27 @@ class SpaceMonitor(BackgroundJob):
         flushed = self.flusher.tick(self.host.now(), has_disk_space=free_bytes >= unflushed_bytes)
         if flushed is not None:
             self.links.send_control(Process.RAFT, Kind.FLUSHED, FLUSHED.pack(flushed))
+
+    def on_defragment(self, is_in_progress: bool) -> None:
+        """Lends a defragmentation the WAL's space if it needs that, also if the alarm is already disarmed."""
+        is_short = is_in_progress and self._lacks_space_to_defragment()
+        self._shrink_deadline = self.host.now() + WAL_SHRINK_S if is_short else None
+
+    def must_delay_defragment(self) -> bool:
+        """Whether the WAL is still about to free space that the defragmentation needs. That takes a few ticks."""
+        if self._shrink_deadline is None or self.host.now() >= self._shrink_deadline:
+            return False
+        config = self.child.config
+        names = self.host.files_on_disk(config.wal_path)
+        has_spare = any(name.endswith(".tmp") for name in names)
+        has_old_segments = config.max_wals > 0 and sum(name.endswith(".wal") for name in names) > 1
+        return (has_spare or has_old_segments) and self._lacks_space_to_defragment()
+
+    def _lacks_space_to_defragment(self) -> bool:
+        """A step rewrites the SST files and one blob file, after a flush that may write another."""
+        files = self.machine.default.store.database.files
+        needed_bytes = files.table_bytes + 2 * BLOB_FILE_BYTES + margin_bytes(files.unflushed_bytes)
+        return self.host.free_bytes() < needed_bytes
 
     def _quota_use(self) -> QuotaUse:
         settings, used_bytes = self.machine.cluster.settings, self.machine.default.store.sizes()[1]

@@ -120,8 +120,11 @@ class ReadDispatcher(SlicedReads):
         quota_bytes: Callable[[], int] = lambda: 0,
         free_bytes: Callable[[], int] = lambda: 0,
         on_defragment: Callable[[bool], None] = lambda _is_in_progress: None,
+        must_delay_defragment: Callable[[], bool] = lambda: False,
     ) -> None:
-        super().__init__(machine, outbox, metrics, now, run_in_thread, timer, max_request_bytes, on_defragment)
+        super().__init__(
+            machine, outbox, metrics, now, run_in_thread, timer, max_request_bytes, on_defragment, must_delay_defragment
+        )
         self._leadership = leadership
         self._tokens = tokens
         self._events = SharedEvents()

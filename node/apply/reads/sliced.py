@@ -114,6 +114,7 @@ class SlicedReads:
         timer: ApplyTimer,
         max_request_bytes: int,
         on_defragment: Callable[[bool], None],
+        must_delay_defragment: Callable[[], bool],
     ) -> None:
         self._machine = machine
         self._outbox = outbox
@@ -123,6 +124,7 @@ class SlicedReads:
         self._timer = timer
         self._max_request_bytes = max_request_bytes
         self._on_defragment = on_defragment
+        self._must_delay_defragment = must_delay_defragment
         self.lists = SharedLists(outbox)
         self.backlog = DeferredWork(machine, now)
         self.sender = PieceSender(outbox, self.backlog, now)
@@ -485,6 +487,8 @@ class SlicedReads:
         """
         database = self._machine.default.store.database
         self._on_defragment(True)
+        while self._must_delay_defragment():
+            yield False
         while self._defragment_requests:
             requests = self._defragment_requests
             self._defragment_requests = []
