@@ -68,13 +68,24 @@ BACKUP_EXPECTATION: Final = _capability("backup-expectation")
 RELEASED_NAMES: Final = _capability("released-names", store_format=11)
 """No operation needs it: a member records the common names that keyspaces lose only while every member can."""
 
+CLUSTER_NAME: Final = _capability("cluster-name")
+"""No operation needs it: a member stores a name for the cluster only while every member can."""
+
 BASELINE: Final = (
     *(AUTH, DOWNGRADE, LEASE_CHECKPOINT, VALUE_POINTERS, REPLICATION, KEYSPACES),
     *(V2, V2_OVERWRITE, V2_STATES, KEYSPACE_RESTORE, TENANTS, PARKING, JOIN, ORIGIN, IDENTITIES, REVOKED_NAMES),
 )
 """The capabilities of release 0.31.0, the oldest that may run beside this one."""
 
-CAPABILITIES: Final = (*BASELINE, REVISION_BUMP, CLUSTER_SETTINGS, BACKUP_EXPECTATION, RELEASED_NAMES, REVISION_RAISE)
+CAPABILITIES: Final = (
+    *BASELINE,
+    REVISION_BUMP,
+    CLUSTER_SETTINGS,
+    BACKUP_EXPECTATION,
+    RELEASED_NAMES,
+    REVISION_RAISE,
+    CLUSTER_NAME,
+)
 
 
 class Release(NamedTuple):

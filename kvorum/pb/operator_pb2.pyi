@@ -11,28 +11,32 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class ClusterSettings(_message.Message):
-    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions", "version")
+    __slots__ = ("quota_bytes", "retention_seconds", "retention_revisions", "version", "name")
     QUOTA_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_SECONDS_FIELD_NUMBER: _ClassVar[int]
     RETENTION_REVISIONS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
     quota_bytes: int
     retention_seconds: int
     retention_revisions: int
     version: int
-    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., version: _Optional[int] = ...) -> None: ...
+    name: str
+    def __init__(self, quota_bytes: _Optional[int] = ..., retention_seconds: _Optional[int] = ..., retention_revisions: _Optional[int] = ..., version: _Optional[int] = ..., name: _Optional[str] = ...) -> None: ...
 
 class UpdateClusterRequest(_message.Message):
-    __slots__ = ("settings", "keep_alarms", "is_initial", "released")
+    __slots__ = ("settings", "keep_alarms", "is_initial", "released", "name")
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     KEEP_ALARMS_FIELD_NUMBER: _ClassVar[int]
     IS_INITIAL_FIELD_NUMBER: _ClassVar[int]
     RELEASED_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
     settings: ClusterSettings
     keep_alarms: bool
     is_initial: bool
     released: EditReleasedNames
-    def __init__(self, settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., keep_alarms: _Optional[bool] = ..., is_initial: _Optional[bool] = ..., released: _Optional[_Union[EditReleasedNames, _Mapping[str, object]]] = ...) -> None: ...
+    name: str
+    def __init__(self, settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., keep_alarms: _Optional[bool] = ..., is_initial: _Optional[bool] = ..., released: _Optional[_Union[EditReleasedNames, _Mapping[str, object]]] = ..., name: _Optional[str] = ...) -> None: ...
 
 class ReleasedName(_message.Message):
     __slots__ = ("name", "keyspace", "version", "is_copied")

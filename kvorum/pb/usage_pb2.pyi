@@ -40,7 +40,7 @@ class PrefixUsage(_message.Message):
     def __init__(self, prefix: _Optional[bytes] = ..., keys: _Optional[int] = ..., live_bytes: _Optional[int] = ..., history_versions: _Optional[int] = ..., history_bytes: _Optional[int] = ...) -> None: ...
 
 class UsageResponse(_message.Message):
-    __slots__ = ("header", "prefixes", "next_key", "next_position", "restricted", "keyspace", "lineage", "namespace", "status")
+    __slots__ = ("header", "prefixes", "next_key", "next_position", "restricted", "keyspace", "lineage", "namespace", "status", "cluster_name")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     PREFIXES_FIELD_NUMBER: _ClassVar[int]
     NEXT_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -50,6 +50,7 @@ class UsageResponse(_message.Message):
     LINEAGE_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_NAME_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     prefixes: _containers.RepeatedCompositeFieldContainer[PrefixUsage]
     next_key: bytes
@@ -59,7 +60,8 @@ class UsageResponse(_message.Message):
     lineage: int
     namespace: bytes
     status: TenantStatus
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixUsage, _Mapping[str, object]]]] = ..., next_key: _Optional[bytes] = ..., next_position: _Optional[bytes] = ..., restricted: _Optional[bool] = ..., keyspace: _Optional[str] = ..., lineage: _Optional[int] = ..., namespace: _Optional[bytes] = ..., status: _Optional[_Union[TenantStatus, _Mapping[str, object]]] = ...) -> None: ...
+    cluster_name: str
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., prefixes: _Optional[_Iterable[_Union[PrefixUsage, _Mapping[str, object]]]] = ..., next_key: _Optional[bytes] = ..., next_position: _Optional[bytes] = ..., restricted: _Optional[bool] = ..., keyspace: _Optional[str] = ..., lineage: _Optional[int] = ..., namespace: _Optional[bytes] = ..., status: _Optional[_Union[TenantStatus, _Mapping[str, object]]] = ..., cluster_name: _Optional[str] = ...) -> None: ...
 
 class TenantStatus(_message.Message):
     __slots__ = ("used_bytes", "quota_bytes", "retention_seconds", "retention_revisions", "alarms", "limits")

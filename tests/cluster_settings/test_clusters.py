@@ -16,7 +16,7 @@ from tests.kvorum.tools.backup.live import following, offline, wait_for_revision
 from tests.kvorum.utl.commands import restore
 from tests.node.join.machines import machines, put_despite_elections
 from tests.servers import FAST_ELECTIONS, start_kvorum, start_kvorum_cluster
-from tests.upgrade.releases import OLDEST_ROLLING, export_source_tree, use_source_tree
+from tests.upgrade.releases import BEFORE_BATCHED_RENEWALS, OLDEST_ROLLING, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.full]
@@ -78,7 +78,7 @@ def test_member_that_was_added_by_hand_does_not_start_with_a_small_quota():
 def test_backup_has_the_settings_of_its_base_and_later_ones(tmp_path):
     backup = tmp_path / "backup"
     with start_kvorum() as member, member.client() as db:
-        ctl(member, "cluster update --quota=3GiB")
+        ctl(member, "cluster update --quota=3GiB --name=prod")
         with following(backup, f"--endpoints={member.address}"):
             wait_for_revision(backup, db.put("k", "1").revision)
             ctl(member, "cluster update --auto-compaction-retention=2h")
@@ -110,13 +110,13 @@ def test_standby_follows_the_settings_and_has_the_last_ones_after_a_cutover(scop
             with subprocess.Popen(replica_command(target, "follow", *scope, source=source)) as follower:
                 try:
                     wait_for(lambda: describe(standby).header.revision == 11)
-                    ctl(active, "cluster update --auto-compaction-retention=2h")
+                    ctl(active, "cluster update --auto-compaction-retention=2h --name=prod")
                     wait_for(lambda: describe(standby).cluster_settings == describe(active).cluster_settings)
                 finally:
                     follower.terminate()
             ctl(active, "cluster update --quota=3GiB")
             commands.run(replica_command(target, "cutover", "--freeze-timeout=30s", *scope, source=source))
-            expected = ClusterSettings(quota_bytes=3 << 30, retention_seconds=7200, version=4)
+            expected = ClusterSettings(quota_bytes=3 << 30, retention_seconds=7200, version=5, name="prod")
             assert describe(standby).cluster_settings == expected
             assert ctl(standby, "put k v").status == 0
 
@@ -129,6 +129,7 @@ def test_settings_wait_for_the_upgrade_and_only_their_use_prevents_a_rollback(tm
         use_source_tree(last, old)
         cluster.start(DEADLINE_S)
         assert "requires an upgrade of" in ctl(first, "cluster update --quota=8GiB").errors
+        assert "requires an upgrade of" in ctl(first, "cluster update --name=prod").errors
         assert "0.33.0 or later" in ctl(last, "cluster update --quota=8GiB").errors
         for tree in (None, old, None):
             use_source_tree(last, tree)
@@ -140,3 +141,23 @@ def test_settings_wait_for_the_upgrade_and_only_their_use_prevents_a_rollback(tm
         last.launch()
         assert last.wait_exited(DEADLINE_S)
         assert "format 10" in last.log_tail(10)
+
+
+def test_name_waits_for_the_upgrade_and_survives_a_rollback(tmp_path):
+    old = export_source_tree(BEFORE_BATCHED_RENEWALS, tmp_path)
+    with closing(Cluster(Kind.KVORUM, tmp_path, 3, FAST_ELECTIONS)) as cluster:
+        first, _, last = cluster.members
+        use_source_tree(last, old)
+        cluster.start(DEADLINE_S)
+        assert "requires an upgrade of" in ctl(first, "cluster update --name=prod --quota=8GiB").errors
+        assert "0.39.0 or later" in ctl(last, "cluster update --name=prod --quota=8GiB").errors
+        assert {describe(member).cluster_settings.version for member in cluster.members} == {0}
+        use_source_tree(last, None)
+        last.restart()
+        wait_for(lambda: ctl(first, "cluster update --name=prod").status == 0)
+        wait_for(lambda: describe(last).cluster_settings.name == "prod")
+        use_source_tree(last, old)
+        last.restart()
+        wait_for(lambda: ctl(first, "cluster update --quota=8GiB").status == 0)
+        expected = ClusterSettings(quota_bytes=8 << 30, version=2, name="prod")
+        wait_for(lambda: all(describe(member).cluster_settings == expected for member in cluster.members))

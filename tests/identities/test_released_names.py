@@ -20,7 +20,7 @@ from tests.kvorum.ctl.in_process import ctl
 from tests.kvorum.tools.backup.live import following, offline, wait_for_revision
 from tests.kvorum.utl.commands import restore
 from tests.servers import FAST_ELECTIONS, start_kvorum, start_kvorum_cluster
-from tests.upgrade.releases import LAST_RELEASE, OLDEST_ROLLING, export_source_tree, use_source_tree
+from tests.upgrade.releases import BEFORE_REVISION_RAISE, OLDEST_ROLLING, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -230,7 +230,7 @@ def test_standby_follows_the_list_and_keeps_its_own_names(scope):
 
 @pytest.mark.full
 @pytest.mark.always
-@pytest.mark.parametrize("commit", [OLDEST_ROLLING, LAST_RELEASE])
+@pytest.mark.parametrize("commit", [OLDEST_ROLLING, BEFORE_REVISION_RAISE])
 def test_names_wait_for_the_upgrade_and_only_their_use_prevents_a_rollback(tmp_path, commit):
     old = export_source_tree(commit, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path, 3, FAST_ELECTIONS)) as cluster:

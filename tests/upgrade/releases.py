@@ -33,8 +33,11 @@ OLDEST_ROLLING = "e81351e9"
 BEFORE_BATCHED_RENEWALS = "3545f161"
 """Release 0.34.0."""
 
-LAST_RELEASE = "cca9303e"
-LAST_VERSION = "0.36.0"
+BEFORE_REVISION_RAISE = "cca9303e"
+"""Release 0.36.0, which also lacks released names."""
+
+LAST_RELEASE = "74d07b74"
+LAST_VERSION = "0.38.0"
 """The release before the one in the checkout. Raise both with the first change after a release."""
 
 

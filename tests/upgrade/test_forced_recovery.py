@@ -16,7 +16,7 @@ from tests.node.join.machines import machines
 from tests.quorum_loss import force_new_cluster, lose_two_writes
 from tests.revision_bumps import BUMP, check_bumped, is_from_clock
 from tests.servers import COMMON_FLAGS, start_in_process, start_kvorum_cluster
-from tests.upgrade.releases import LAST_RELEASE, OLDEST_ROLLING, export_source_tree, use_source_tree
+from tests.upgrade.releases import BEFORE_REVISION_RAISE, OLDEST_ROLLING, export_source_tree, use_source_tree
 from tests.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
@@ -60,7 +60,7 @@ def test_restored_cluster_with_a_member_of_the_last_release_serves_with_the_defa
         for member in cluster.members:
             assert restore(Kind.KVORUM, snapshot, member).returncode == 0
         old, new, late = cluster.members
-        use_source_tree(old, export_source_tree(LAST_RELEASE, tmp_path))
+        use_source_tree(old, export_source_tree(BEFORE_REVISION_RAISE, tmp_path))
         for member in (old, new):
             member.launch()
         for member in (old, new):
@@ -79,7 +79,7 @@ def test_restored_cluster_waits_briefly_for_the_release_of_a_member_that_starts_
         for member in cluster.members:
             assert restore(Kind.KVORUM, snapshot, member).returncode == 0
         old, *new = cluster.members
-        use_source_tree(old, export_source_tree(LAST_RELEASE, tmp_path))
+        use_source_tree(old, export_source_tree(BEFORE_REVISION_RAISE, tmp_path))
         old.launch()
         wait_until(lambda: old.log_records("became follower"), "the old member's start")
         old.suspend()
@@ -102,7 +102,7 @@ def snapshot_with_keyspace(tmp_path):
 
 def test_members_of_two_releases_restore_a_named_keyspace_to_one_revision(tmp_path, snapshot_with_keyspace):
     with machines(tmp_path / "cluster", 3, secure=False) as cluster:
-        use_source_tree(cluster.members[1], export_source_tree(LAST_RELEASE, tmp_path))
+        use_source_tree(cluster.members[1], export_source_tree(BEFORE_REVISION_RAISE, tmp_path))
         restoring.launch(cluster)
         restoring.restore(cluster, f"--from={snapshot_with_keyspace} --yes")
         revisions = []
@@ -116,7 +116,7 @@ def test_members_of_two_releases_restore_a_named_keyspace_to_one_revision(tmp_pa
 def test_kvorumctl_of_the_last_release_restores_a_named_keyspace_to_the_clocks_revision(
     tmp_path, snapshot_with_keyspace
 ):
-    environment = server_environment() | source_trees.environment(export_source_tree(LAST_RELEASE, tmp_path))
+    environment = server_environment() | source_trees.environment(export_source_tree(BEFORE_REVISION_RAISE, tmp_path))
     with machines(tmp_path / "cluster", 1, secure=False) as cluster:
         restoring.launch(cluster)
         command = cluster.command(f"{restoring.INIT} --from={snapshot_with_keyspace} --yes")

@@ -42,8 +42,8 @@ def format_retention(seconds: float, revisions: int) -> str:
 
 
 def format_settings(settings: ClusterSettings) -> dict[str, str]:
-    """Returns the settings that the cluster has, by the name of the member flag."""
-    texts = {}
+    """Returns the settings that the cluster has, by the name of the member flag, or else of their own."""
+    texts = {"name": settings.name} if settings.name else {}
     if settings.HasField("quota_bytes"):
         texts[QUOTA] = format_quota(settings.quota_bytes)
     if settings.HasField("retention"):

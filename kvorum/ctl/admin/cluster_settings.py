@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.tables import format_size
 from kvorum.base.protocol.cluster_settings import QUOTA, format_settings
+from kvorum.base.protocol.keyspaces import NAME_RULE, is_valid_name
+from kvorum.base.quoting import quoted
 from kvorum.ctl.admin.survey import survey
 from kvorum.ctl.context import OperatorContext
 from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Description
@@ -13,6 +16,16 @@ from kvorum.pb.rpc_pb2 import AlarmType
 from kvorum.server.status.drift import Drift, find_overrides
 from kvorum.server.status.facts import Facts
 from kvorum.tools.source.operator_client import OperatorClient
+
+
+def requested_name(context: OperatorContext) -> str | None:
+    """The value of --name, or None without that flag. Raises CommandFailed."""
+    if "name" not in context.flags.changed:
+        return None
+    name: str = context.flags["name"]
+    if name and not is_valid_name(name):
+        raise CommandFailed(f"invalid --name {quoted(name)}: {NAME_RULE}", EXIT_BAD_ARGUMENTS)
+    return name
 
 
 async def store_settings(

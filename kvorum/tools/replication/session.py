@@ -282,7 +282,7 @@ class ReplicationSession:
         except ReplicationError as error:
             if not _needs_upgrade(error):
                 raise
-            self._host.warn(f"Warning: the replica lacks the source's quota and retention: {error}")
+            self._host.warn(f"Warning: the replica lacks the source's settings: {error}")
             return False
         self._host.info("Copied the cluster's settings")
         return True

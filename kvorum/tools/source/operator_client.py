@@ -167,10 +167,20 @@ class OperatorClient:
 
     async def update_cluster(self, settings: ClusterSettings, *, keep_alarms: bool = False) -> ClusterSettings:
         """Changes those of the cluster's settings that are present, and returns all of them."""
+        if settings.HasField("name"):
+            await self._rename_cluster(settings.name)
         request = UpdateClusterRequest(settings=settings, keep_alarms=keep_alarms)
+        request.settings.ClearField("name")
         text = "the cluster's settings require kvorum members of release 0.33.0 or later, reached without a proxy"
         updated: Description = await self._call_if_supported(UPDATE_CLUSTER, request, text)
         return updated.cluster_settings
+
+    async def _rename_cluster(self, name: str) -> None:
+        """The name has a request of its own, which members of earlier releases ignore."""
+        text = "a cluster's name requires kvorum members of release 0.39.0 or later, reached without a proxy"
+        updated: Description = await self._call_if_supported(UPDATE_CLUSTER, UpdateClusterRequest(name=name), text)
+        if updated.cluster_settings.name != name:
+            raise ReplicationError(text, errors.Status(errors.Code.UNIMPLEMENTED, text))
 
     async def released_names(self) -> ReleasedList:
         """Returns the cluster's released names. Only the default keyspace has this method and the next."""

@@ -13,7 +13,7 @@ from kvorum.node.apply.machine.context import ExecutionContext, Handlers
 from kvorum.node.apply.machine.downgrade import execute_downgrade
 from kvorum.node.apply.machine.named import Keyspaces
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, SETTINGS_FORMAT, V2_FORMAT
-from kvorum.node.capabilities import ENABLES_AUTH, ORIGIN, PARKING, VALUE_POINTERS, Capability, release_of
+from kvorum.node.capabilities import CLUSTER_NAME, ENABLES_AUTH, ORIGIN, PARKING, VALUE_POINTERS, Capability, release_of
 from kvorum.node.links.requests import (
     Op,
 )
@@ -174,6 +174,8 @@ class ClusterState:
             released = self._keyspaces.released
             released.edit(request.released)
             return self._store.header() + Description(released_version=released.list.version).SerializeToString()
+        if request.HasField("name"):
+            self._context.require_support(CLUSTER_NAME)
         self.settings = settings.updated(before, request)
         if self.settings != before:
             self._context.require_format(SETTINGS_FORMAT)

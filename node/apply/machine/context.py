@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
+from kvorum.errors import NEEDS_UPGRADE, ApiError, Code, Status
 from kvorum.node.apply.machine.parking import NO_CLIENT, Parking
 from kvorum.node.apply.mvcc.database import POINTERS_FORMAT
 from kvorum.node.apply.mvcc.steps import Reply
@@ -72,6 +73,12 @@ class ExecutionContext:
 
     def members_lacking(self, capability: Capability) -> list[Member]:
         return self._membership.lacking(capability)
+
+    def require_support(self, capability: Capability) -> None:
+        """Raises ApiError unless every member has the capability. Members that lack it must ignore the request."""
+        if lacking := ", ".join(f"member {member.ID:x} ({member.name})" for member in self.members_lacking(capability)):
+            text = f'kvorum: capability "{capability.name}" {NEEDS_UPGRADE} {lacking}'
+            raise ApiError(Status(Code.FAILED_PRECONDITION, text))
 
     def require_format(self, number: int) -> None:
         """Raises the store format with the current request."""

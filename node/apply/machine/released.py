@@ -7,8 +7,7 @@ from typing import Final
 
 from kvorum.base.protocol.released_names import MAX_RELEASED, PAGE_NAMES, Released, ReleasedList
 from kvorum.base.tenancy.tenant_settings import common_names_error
-from kvorum.errors import NEEDS_UPGRADE, ApiError, Code, Status
-from kvorum.node.apply.machine.catalog import require
+from kvorum.errors import ApiError, Code, Status
 from kvorum.node.apply.machine.context import ExecutionContext
 from kvorum.node.apply.mvcc.database import RELEASED_NAMES_FORMAT, Database
 from kvorum.node.capabilities import RELEASED_NAMES
@@ -52,7 +51,7 @@ class ReleasedStore:
 
         A replica leaves an entry that was copied from its source as it is, so that it is lifted with the source's.
         """
-        if self._members_lacking_support():
+        if not self._is_supported():
             return
         for name in names:
             if not (is_replica and name in self.list.entries):
@@ -65,8 +64,8 @@ class ReleasedStore:
         texts = [item.name for item in request.add] + [item.keyspace for item in request.add if item.keyspace]
         if error := common_names_error(texts):
             raise ApiError(Status(Code.INVALID_ARGUMENT, f"kvorum: {error}"))
-        lacking = self._members_lacking_support()
-        require(not lacking, f'capability "{RELEASED_NAMES.name}" {NEEDS_UPGRADE} {lacking}')
+        if not self._is_supported():
+            self._context.require_support(RELEASED_NAMES)
         for name in request.lift:
             if name in self.list.entries:
                 self._remove(name)
@@ -74,11 +73,8 @@ class ReleasedStore:
         for item in request.add:
             self._add(item.name, item.keyspace, is_copied=item.is_copied)
 
-    def _members_lacking_support(self) -> str:
-        if self._database.format >= RELEASED_NAMES_FORMAT:
-            return ""
-        lacking = self._context.members_lacking(RELEASED_NAMES)
-        return ", ".join(f"member {member.ID:x} ({member.name})" for member in lacking)
+    def _is_supported(self) -> bool:
+        return self._database.format >= RELEASED_NAMES_FORMAT or not self._context.members_lacking(RELEASED_NAMES)
 
     def _add(self, name: str, keyspace: str, *, is_copied: bool) -> None:
         """A full list loses its oldest entry, whose certificates are the most likely to have expired."""

@@ -1,4 +1,4 @@
-"""The cluster's settings: the default keyspace's quota and retention. This module is pure.
+"""The cluster's settings: its name, and the default keyspace's quota and retention. This module is pure.
 
 They have a row of their own, because a default keyspace whose catalog entry has changed is retired by a restore.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 from math import inf
 from typing import Final
 
+from kvorum.base.protocol.keyspaces import NAME_RULE, is_valid_name
 from kvorum.node.apply.machine.catalog import require
 from kvorum.node.apply.mvcc.rows import META
 from kvorum.pb.operator_pb2 import ClusterSettings, UpdateClusterRequest
@@ -20,6 +21,9 @@ MAX_VERSION: Final = 1 << 62
 def updated(before: ClusterSettings, request: UpdateClusterRequest) -> ClusterSettings:
     """Returns the settings after the request, which equal `before` if it changes nothing. Raises ApiError."""
     given = request.settings
+    if request.HasField("name"):
+        require(not request.name or is_valid_name(request.name), f"the cluster's name is invalid: {NAME_RULE}")
+        given = ClusterSettings(name=request.name)
     numbers = given.quota_bytes, given.retention_seconds, given.retention_revisions
     require(min(numbers) >= 0, "a quota or retention cannot be negative")
     require(given.version < MAX_VERSION, "the version is too high")

@@ -484,7 +484,8 @@ class ReadDispatcher(SlicedReads):
         self._queue_long_read(read, lambda: EventsRead(self._events, store.mvcc, read.body, store.header()))
 
     def _usage(self, read: ReadRequest) -> None:
-        self._queue_long_read(read, lambda: steps.ReadInSteps(read_usage(read.keyspace, read.caller, read.body)))
+        usage = read_usage(read.keyspace, read.caller, read.body, self._machine.cluster.settings.name)
+        self._queue_long_read(read, lambda: steps.ReadInSteps(usage))
 
     def _hash_kv(self, read: ReadRequest) -> None:
         if read.requester == RAFT and read.keyspace.replica.entry.state == IMPORTING:

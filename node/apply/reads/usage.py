@@ -38,7 +38,7 @@ Totals = defaultdict[bytes, list[int]]
 """By prefix: live keys and their bytes, then other versions and their bytes."""
 
 
-def read_usage(keyspace: KeyspaceMachine, caller: bytes, body: bytes) -> Steps[list[bytes]]:
+def read_usage(keyspace: KeyspaceMachine, caller: bytes, body: bytes, cluster_name: str) -> Steps[list[bytes]]:
     """One page for a validated UsageRequest, with only the keys that `caller` may read."""
     request = UsageRequest.FromString(body)
     readable = keyspace.users.permissions_for(caller).read if caller and keyspace.users.enabled else EVERYTHING
@@ -46,6 +46,7 @@ def read_usage(keyspace: KeyspaceMachine, caller: bytes, body: bytes) -> Steps[l
     response = UsageResponse(
         restricted=not readable.covers(request.key, request.range_end), keyspace=entry.name, lineage=entry.lineage
     )
+    response.cluster_name = cluster_name
     if request.status and entry.name:
         response.status.CopyFrom(_tenant_status(keyspace))
     totals: Totals = defaultdict(lambda: [0, 0, 0, 0])

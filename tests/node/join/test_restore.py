@@ -63,7 +63,8 @@ def test_restore_keeps_the_sources_lack_of_authentication_and_retention(tmp_path
 def test_enable_auth_that_is_added_after_a_restore_takes_effect(tmp_path, snapshot):
     with machines(tmp_path, 1) as cluster:
         launch(cluster)
-        restore(cluster, f"--from={snapshot}")
+        restore(cluster, f"--from={snapshot} --name=staging")
+        assert cluster.client.call(DESCRIBE, DescribeRequest()).cluster_settings.name == "staging"
         (member,) = cluster.members
         member.stop()
         member.flags["enable-auth"] = "true"

@@ -11,6 +11,7 @@ RESTORE_FLAGS: Final = (
     TO_REVISION,
     KEY_FILE,
     switch("replica", "Create a standby, which keeps the source's revisions, for `kvorumctl replica follow`."),
+    text("name", "Give the restored cluster this name instead of its source's, as for a staging copy; empty for none."),
     switch("keep-revision", "Keep the revision and history; safe only if nothing was written after the source."),
     switch("activate", "Activate the restored keyspaces; otherwise they stay retired.", True),
     switch("keep-leases", "Keep the leases of the activated keyspaces, at the risk that two clients hold one lock."),
@@ -54,11 +55,13 @@ CLUSTER: Final = Command(
                 switch("revoke-names", "With --prune, revoke each removed user's name that a pattern would give more."),
                 switch("allow-pattern", "With --prune, allow a removed user or pattern to gain a pattern's access."),
                 switch("allow-over-quota", "Allow lowering a quota below its use, which makes writes fail."),
+                switch("yes", "Do not ask to confirm a prune that removes most users or roles."),
             ),
             long_help=(
                 "It validates the whole file, prints the differences, and makes only those changes. Omitted settings\n"
                 "and all revocations stay, and no keyspace is deleted. Through a proxy, with --keyspace or at etcd,\n"
-                "it applies users and roles. An invalid file exits with 128."
+                "it applies users and roles. An invalid file exits with 128, and so does one that names another\n"
+                "cluster or keyspace."
             ),
             formats=("simple", "json"),
         ),
@@ -70,9 +73,9 @@ CLUSTER: Final = Command(
         ),
         Command(
             "update",
-            "Change the default keyspace's quota or auto-compaction on all members, without a restart.",
+            "Change the cluster's name, or the default keyspace's quota or auto-compaction, without a restart.",
             "kvorum.ctl.subcommands.cluster.update:update",
-            flags=SETTINGS,
+            flags=(*SETTINGS, text("name", "Name the cluster, so that a cluster file can require it; empty for none.")),
             long_help=(
                 "New members, snapshots, backups and standbys get these settings. A higher quota disarms NOSPACE,\n"
                 "unless a disk is full. A member's own flag wins on that member, which the command then names."

@@ -24,6 +24,7 @@ from kvorum.client import api
 from kvorum.client.interfaces import Deadline
 from kvorum.client.operator_api import RESTORE, UPLOAD
 from kvorum.client.retry_loop import WAITING_MEMBER, with_retries
+from kvorum.ctl.admin.cluster_settings import requested_name
 from kvorum.ctl.context import OperatorContext, operator_command
 from kvorum.ctl.session import create_client
 from kvorum.ctl.stderr import log
@@ -38,7 +39,7 @@ from kvorum.ctl.subcommands.cluster.restore_source import Contents, Snapshot, op
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.errors import MEMBER_WAITING, Code
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest, RestoreResponse, UploadRequest
-from kvorum.pb.operator_pb2 import CatalogEntry, Description, RestoreRecord
+from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Description, RestoreRecord
 from kvorum.pb.rpc_pb2 import AlarmType, Member, MemberListRequest
 from kvorum.tools.replication import recovery
 from kvorum.tools.replication.standby import results
@@ -121,6 +122,7 @@ class WaitingMembers:
 async def restore(context: OperatorContext) -> None:
     flags = context.flags
     _check_flags(context)
+    name = requested_name(context)
     wait_s = flags["wait"] / 1e9
     client = create_client(AsyncClient, {**context.session.client_kwargs, "user": None, "password": None})
     waiting = WaitingMembers(await context.stack.enter_async_context(client), wait_s)
@@ -144,6 +146,8 @@ async def restore(context: OperatorContext) -> None:
             pass  # `_require_source` checks whether this restore has created it
         members = await wait_for_members(context, source_id, wait_s)
         cluster = await OperatorClient(context.keyspaces.connection).peek()
+        if name is not None:
+            await OperatorClient(context.keyspaces.connection).update_cluster(ClusterSettings(name=name))
         if is_new:
             _warn_of_wrong_clock(cluster.header.revision, plan)
         named = await _restored_keyspaces(context)
@@ -177,6 +181,8 @@ def _check_flags(context: OperatorContext) -> None:
         if flags["replica"] and name in flags.changed:
             text = f"--replica keeps the revisions and activates nothing: remove --{name}"
             raise CommandFailed(text, EXIT_BAD_ARGUMENTS)
+    if flags["replica"] and "name" in flags.changed:
+        raise CommandFailed("a standby has the name of its source: remove --name", EXIT_BAD_ARGUMENTS)
     if flags["keep-leases"] and not flags["activate"]:
         raise CommandFailed("--keep-leases is only for keyspaces that are activated", EXIT_BAD_ARGUMENTS)
 

@@ -76,6 +76,8 @@ class AccessPlanner:
         self._plan.problems += [(self._users_line, text) for text in self._deletions.problems]
         for stage, step in self._steps:
             self._plan.steps[stage].append(step)
+            if isinstance(step, AddUser) and not (step.is_pattern or step.no_password):
+                self._plan.new_passwords.append(step.user)
 
     def _add(self, change: Change, stage: Stage, step: Step) -> None:
         self._changes.append(change)
@@ -113,7 +115,7 @@ class AccessPlanner:
         It is checked only for a grant, because an exported role may have an empty range from an old etcd.
         """
         if not scope.key:
-            return "the key is empty; with `prefix: true`, that selects all keys"
+            return "the key is empty; with `from-key: true`, that selects all keys"
         if scope.range_end not in (b"", FROM_KEY) and scope.range_end <= scope.key:
             return "the range is empty: its end must be greater than its key"
         return "etcd has no per-user permissions" if scope.per_user and self._state.server is Server.ETCD else None

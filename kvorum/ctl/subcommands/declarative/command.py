@@ -21,8 +21,9 @@ from kvorum.ctl.certificate_files import read_common_name
 from kvorum.ctl.context import OperatorContext, operator_command
 from kvorum.ctl.session import Session, as_command_errors, create_client, to_command_error
 from kvorum.ctl.subcommands.declarative import report, writer
+from kvorum.ctl.subcommands.declarative.guards import mass_removal
 from kvorum.ctl.subcommands.declarative.live import LiveCluster, StepFailed
-from kvorum.ctl.subcommands.declarative.model import InvalidFile, OnGain, Plan, Server, Stage, State
+from kvorum.ctl.subcommands.declarative.model import InvalidFile, Note, OnGain, Plan, Server, Stage, State
 from kvorum.ctl.subcommands.declarative.planner import Options, plan_apply
 from kvorum.ctl.subcommands.declarative.reader import read_declaration
 from kvorum.pb.operator_pb2 import ClusterSettings, Description
@@ -83,14 +84,20 @@ async def apply(context: OperatorContext) -> None:
             state = state._replace(revoked=await read_revoked_names(context))
         options = Options(flags["prune"], flags["allow-over-quota"], _callers(session, state), on_gain)
         plan = plan_apply(declaration, state, options)
+    removal = mass_removal(plan, state)
+    is_applied = not (flags["dry-run"] or flags["check"])
+    if removal and not is_applied:
+        plan.warnings.insert(0, Note("cluster", "", f"{removal}, which needs confirmation or --yes"))
+    plan.warnings += report.password_notes(plan, session.keyspace or "")
     warnings = [f"{source}, line {line}: {text}" for line, text in declaration.warnings]
     for warning in _abridged([*warnings, *map(report.note_text, plan.warnings)], MAX_WARNINGS):
         context.host.warn(f"Warning: {warning}")
     if session.format != "json":
         session.write(report.format_diff(plan))
         session.flush()
-    is_applied = not (flags["dry-run"] or flags["check"])
     if is_applied:
+        if removal:
+            await context.confirm(f"{removal}. Check the endpoint and --keyspace. In a script, --yes accepts that.")
         await _execute(connection.cluster, plan)
     if added := [quoted(name) for name in connection.cluster.added_without_roles]:
         names = ", ".join(_abridged(added, MAX_WARNINGS))
@@ -101,7 +108,7 @@ async def apply(context: OperatorContext) -> None:
     fields = report.fields(plan, is_applied=is_applied)
     fields["overrides"] = [override._asdict() for override in connection.overrides]
     context.show(report.format_summary(plan, is_applied=is_applied), fields)
-    if flags["check"] and plan.changes:
+    if flags["check"] and (plan.changes or plan.undeclared):
         raise CommandFailed("", EXIT_FAILED)
 
 

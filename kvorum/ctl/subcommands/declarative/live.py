@@ -83,17 +83,21 @@ class LiveCluster:
         """`default` is the result of `describe`. Raises EtcdError."""
         if default is not None:
             return _member_state(default, await with_retries(self._client.keyspaces, LONG_JOB))
-        is_kvorum = await self._call_if_served(USAGE, UsageRequest(key=b"\0")) is not None
+        usage = await self._call_if_served(USAGE, UsageRequest(key=b"\0"))
         user_names = (await self._call(api.USER_LIST, rpc.AuthUserListRequest())).users
         role_names = (await self._call(api.ROLE_LIST, rpc.AuthRoleListRequest())).roles
         users = [user async for user in long_jobs.map_concurrently(self._read_user, user_names)]
         roles = [role async for role in long_jobs.map_concurrently(self._read_role, role_names)]
-        return State(
-            Server.KEYSPACE if is_kvorum else Server.ETCD,
+        state = State(
+            Server.ETCD,
             {name: permissions_of(role.perm, role.per_user) for name, role in zip(role_names, roles, strict=True)},
             dict(zip(user_names, users, strict=True)),
             auth_enabled=await with_retries(self._client.auth_enabled, LONG_JOB),
         )
+        if usage is None:
+            return state
+        keyspace_name = None if usage.namespace else usage.keyspace or model.DEFAULT_KEYSPACE
+        return state._replace(server=Server.KEYSPACE, cluster_name=usage.cluster_name, keyspace_name=keyspace_name)
 
     async def _read_user(self, name: str) -> User:
         user = await self._call(USER_GET, rpc.AuthUserGetRequest(name=name))
@@ -253,6 +257,7 @@ def _member_state(default: Description, keyspaces: Sequence[Keyspace]) -> State:
         default.quota_bytes,
         default.users.enabled,
         default.max_request_bytes,
+        cluster_name=stored.name,
     )
 
 

@@ -21,6 +21,10 @@ class InvalidFile(Exception):
         super().__init__(*self.problems)
 
 
+DEFAULT_KEYSPACE: Final = "-"
+"""The default keyspace's name in a file."""
+
+
 # The file. None stands for a setting or section that it omits.
 
 
@@ -32,6 +36,12 @@ class DeclaredSettings(NamedTuple):
     """By the file's key."""
     has_bare_retention: bool = False
     """The retention has neither a unit nor a mode."""
+    line: int = 0
+
+
+class DeclaredName(NamedTuple):
+    name: str
+    line: int
 
 
 class DeclaredUser(NamedTuple):
@@ -55,6 +65,11 @@ class Declaration(NamedTuple):
     keyspaces_line: int = 0
     warnings: Sequence[tuple[int, str]] = ()
     users_line: int = 0
+    cluster_name: DeclaredName | None = None
+    keyspace_name: DeclaredName | None = None
+    """The only cluster and keyspace to which the file may be applied."""
+    complete_line: int = 0
+    """The line of `complete: true`, if the file has that."""
 
 
 class OnGain(Flag):
@@ -91,6 +106,9 @@ class State(NamedTuple):
     """Only a member reports it."""
     revoked: RevokedNames | None = None
     """None if the caller cannot revoke names here. They are read only for --prune."""
+    cluster_name: str = ""
+    keyspace_name: str | None = DEFAULT_KEYSPACE
+    """None behind a proxy's namespace."""
 
 
 # The steps. Each is one idempotent request.
@@ -226,6 +244,10 @@ class Plan:
     """The differences that an apply leaves on purpose."""
     unlisted: list[Note] = field(default_factory=list)
     """The objects that the file lacks, and that stay."""
+    undeclared: list[Note] = field(default_factory=list)
+    """Those of them that count for --check, because the file is complete."""
+    new_passwords: list[str] = field(default_factory=list)
+    """The users that get a random password."""
     warnings: list[Note] = field(default_factory=list)
     problems: list[tuple[int, str]] = field(default_factory=list)
     """The lines that cannot be applied to this cluster."""

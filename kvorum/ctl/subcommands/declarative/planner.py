@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from kvorum.ctl.subcommands.declarative import completion
 from kvorum.ctl.subcommands.declarative.access_plan import AccessPlanner
+from kvorum.ctl.subcommands.declarative.guards import wrong_target
 from kvorum.ctl.subcommands.declarative.limits import exceeded_limits
 from kvorum.ctl.subcommands.declarative.model import Declaration, InvalidFile, OnGain, Plan, Server, State
 from kvorum.ctl.subcommands.declarative.settings_plan import SettingsPlanner
@@ -20,8 +22,16 @@ class Options(NamedTuple):
 
 def plan_apply(declaration: Declaration, state: State, options: Options) -> Plan:
     """Raises InvalidFile if any line cannot be applied to this cluster."""
+    if problems := list(wrong_target(declaration, state)):
+        raise InvalidFile(*problems)
     plan = Plan()
-    settings = SettingsPlanner(plan, state, prune=options.prune, allow_over_quota=options.allow_over_quota)
+    is_complete = bool(declaration.complete_line)
+    if is_complete:
+        plan.problems += completion.missing_settings(declaration, state.server)
+        declaration = completion.with_defaults(declaration)
+    settings = SettingsPlanner(
+        plan, state, prune=options.prune, allow_over_quota=options.allow_over_quota, is_complete=is_complete
+    )
     if state.server is Server.MEMBER:
         settings.plan_cluster(declaration.cluster)
     else:
@@ -34,4 +44,6 @@ def plan_apply(declaration: Declaration, state: State, options: Options) -> Plan
     plan.problems += exceeded_limits(plan, declaration, state)
     if plan.problems:
         raise InvalidFile(*plan.problems)
+    if is_complete:
+        plan.undeclared = completion.undeclared(plan, state)
     return plan

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import difflib
+import re
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, cast, get_args
@@ -37,7 +38,9 @@ from kvorum.ctl.setting_values import (
 )
 from kvorum.ctl.slips import name_warnings, value_warning
 from kvorum.ctl.subcommands.declarative.model import (
+    DEFAULT_KEYSPACE,
     Declaration,
+    DeclaredName,
     DeclaredRole,
     DeclaredSettings,
     DeclaredUser,
@@ -47,6 +50,9 @@ from kvorum.pb.operator_pb2 import Settings
 
 _FLAGS: Final = {flag.name: flag for flag in (*SETTINGS, *TENANT_SETTINGS) if flag.name != "revoke-certificate"}
 _CLUSTER_KEYS: Final = tuple(flag.name for flag in SETTINGS)
+_TOP_LEVEL_KEYS: Final = ("cluster", "keyspace", "complete", *_CLUSTER_KEYS, "roles", "users", "keyspaces")
+_EXTENSION: Final = "x-"
+"""Begins a top-level key that is ignored, so that it can hold anchors."""
 _ACCESS_KEYS: Final = get_args(Access)
 _PERMISSION_KEYS: Final = (*_ACCESS_KEYS, "prefix", "from-key", "end", "per-user")
 _USER_KEYS: Final = ("roles", "pattern", "no-password")
@@ -78,17 +84,21 @@ def read_declaration(data: bytes) -> Declaration:
 
 def _compose(data: bytes) -> Node:
     try:
-        root: Node | None = yaml.compose(data, yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader)
+        documents = list(yaml.compose_all(data, yaml.CSafeLoader if yaml.__with_libyaml__ else yaml.SafeLoader))
     except yaml.MarkedYAMLError as error:
         line = error.problem_mark.line + 1 if error.problem_mark else 1
         context = f"{error.context} from line {error.context_mark.line + 1}, " if error.context_mark else ""
-        raise InvalidFile((line, f"invalid YAML: {context}{error.problem}")) from None
+        hint = '; a single dash needs quotes, as in `keyspace: "-"`' if re.search(rb"keyspace: -\s", data) else ""
+        raise InvalidFile((line, f"invalid YAML: {context}{error.problem}{hint}")) from None
     except yaml.reader.ReaderError as error:
         line = data.count(b"\n", 0, error.position) + 1
         raise InvalidFile((line, f"the file must be UTF-8 text: {error.reason}")) from None
-    if root is None or _is_null(root):
+    roots: list[Node] = [root for root in documents if not _is_null(root)]
+    if not roots:
         raise InvalidFile((1, "the file is empty"))
-    return root
+    if len(roots) > 1:
+        raise InvalidFile((_line(roots[1]), "a second YAML document begins here: apply each from a file of its own"))
+    return roots[0]
 
 
 class _Reader:
@@ -105,10 +115,13 @@ class _Reader:
             self.problems.append((line, f"{subject} {error}".lstrip()))
 
     def declaration(self, root: Node) -> Declaration:
-        entries = self._mapping(_Entry(_line(root), root), "the file", (*_CLUSTER_KEYS, "roles", "users", "keyspaces"))
-        roles, users, keyspaces = (entries.pop(section, None) for section in ("roles", "users", "keyspaces"))
+        entries = self._mapping(_Entry(_line(root), root), "the file", _TOP_LEVEL_KEYS)
+        roles, users, keyspaces = (entries.get(section) for section in ("roles", "users", "keyspaces"))
         return Declaration(
-            cluster=self._settings(entries),
+            cluster_name=self._name(entries, "cluster"),
+            keyspace_name=self._name(entries, "keyspace"),
+            complete_line=entries["complete"].line if self._switch(entries, "complete") else 0,
+            cluster=self._settings({key: entry for key, entry in entries.items() if key in _CLUSTER_KEYS}),
             roles=self._roles(roles) if roles else None,
             users=self._users(users) if users else None,
             keyspaces=self._keyspaces(keyspaces) if keyspaces else None,
@@ -116,6 +129,17 @@ class _Reader:
             users_line=users.line if users else 0,
             warnings=sorted(set(self._warnings)),
         )
+
+    def _name(self, entries: dict[str, _Entry], key: str) -> DeclaredName | None:
+        """The name of the cluster or keyspace for which the file is."""
+        if key not in entries:
+            return None
+        with self._checking(entries[key].line, key):
+            name = _text(entries[key].value)
+            if not is_valid_name(name) and (key, name) != ("keyspace", DEFAULT_KEYSPACE):
+                raise ValueError(f"has the invalid name {quoted(name)}: {NAME_RULE}")
+            return DeclaredName(name, entries[key].line)
+        return None
 
     def _mapping(self, parent: _Entry, subject: str, keys: Collection[str] | None = None) -> dict[str, _Entry]:
         """The valid entries, with those that `<<` merges in. Without `keys`, any name is valid."""
@@ -131,6 +155,8 @@ class _Reader:
                         if source.end_mark.index > key.start_mark.index > source.start_mark.index:
                             raise ValueError("`<<` cannot merge a mapping into itself")
                         merged = self._mapping(_Entry(_line(key), source), "the value of `<<`", keys) | merged
+                    continue
+                if keys is _TOP_LEVEL_KEYS and isinstance(key, ScalarNode) and key.value.startswith(_EXTENSION):
                     continue
                 name = _key_text(key, subject, keys)
                 if name in own:
@@ -149,7 +175,8 @@ class _Reader:
         for name, entry in self._mapping(section, "keyspaces").items():
             if not is_valid_name(name):
                 self.problems.append((entry.line, f"invalid name {quoted(name)}: {NAME_RULE}"))
-            keyspaces[name] = self._settings(self._options(entry, f"keyspace {quoted(name)}", _FLAGS))
+            declared = self._settings(self._options(entry, f"keyspace {quoted(name)}", _FLAGS))
+            keyspaces[name] = declared._replace(line=entry.line)
         return keyspaces
 
     def _settings(self, entries: dict[str, _Entry]) -> DeclaredSettings:
@@ -239,8 +266,7 @@ class _Reader:
                 scope, access = _permission(entries, switches)
                 permissions[scope] = union(permissions.get(scope), access)
                 lines[scope] = _line(item)
-                if USER_VARIABLE in scope.key and "per-user" not in entries:
-                    self._warnings.append((_line(item), "without `per-user: true`, {user} is literal text"))
+                self._warnings += [(_line(item), text) for text in _slips(scope, entries, switches)]
         return DeclaredRole(permissions, lines, line)
 
     def _switch(self, entries: dict[str, _Entry], key: str) -> bool | None:
@@ -286,6 +312,16 @@ def _permission(entries: dict[str, _Entry], switches: set[str]) -> tuple[Scope, 
     if "per-user" in switches and (error := template_error(key, end)):
         raise ValueError(f"is invalid: {error}")
     return Scope(key, end, "per-user" in switches), cast(Access, kinds[0])
+
+
+def _slips(scope: Scope, entries: dict[str, _Entry], switches: set[str]) -> Iterator[str]:
+    """Warnings about a valid permission that probably selects other keys than its author meant."""
+    if USER_VARIABLE in scope.key and "per-user" not in entries:
+        yield "without `per-user: true`, {user} is literal text"
+    if scope.key.endswith(b"*"):
+        yield "`*` is literal text. For all keys that begin with the text before it, remove it and use `prefix: true`"
+    if "prefix" in switches and (scope.key, scope.range_end) == (b"\0", FROM_KEY):
+        yield "an empty prefix selects all keys. If that is intended, use `from-key: true`"
 
 
 def _line(node: Node) -> int:

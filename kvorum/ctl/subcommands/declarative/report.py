@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections import Counter
 from typing import Any, Final
 
@@ -23,6 +24,11 @@ def format_diff(plan: Plan) -> str:
 
 
 def format_summary(plan: Plan, *, is_applied: bool) -> str:
+    undeclared = f"The file is complete, but lacks {len(plan.undeclared)} of the above\n" if plan.undeclared else ""
+    return _format_counts(plan, is_applied=is_applied) + undeclared
+
+
+def _format_counts(plan: Plan, *, is_applied: bool) -> str:
     if not plan.changes:
         return "No changes\n"
     counts = Counter(change.action for change in plan.changes)
@@ -38,8 +44,20 @@ def fields(plan: Plan, *, is_applied: bool) -> dict[str, Any]:
         "changes": [change._asdict() for change in plan.changes],
         "skipped": [note._asdict() for note in plan.skipped],
         "unlisted": [note._asdict() for note in plan.unlisted],
+        "undeclared": [note._asdict() for note in plan.undeclared],
         "warnings": [note._asdict() for note in plan.warnings],
     }
+
+
+def password_notes(plan: Plan, keyspace: str) -> list[Note]:
+    """A warning for each user that gets a random password. `keyspace` is the value of --keyspace."""
+    notes = []
+    for user in plan.new_passwords:
+        words = ["kvorumctl", *([f"--keyspace={keyspace}"] if keyspace else []), "user", "passwd"]
+        words += ["--", user] if user.startswith("-") else [user]
+        command = shlex.join(words) if user.isprintable() else "kvorumctl user passwd"
+        notes.append(Note("user", user, f"it gets a random password. Set one with `{command}`"))
+    return notes
 
 
 def note_text(note: Note) -> str:

@@ -31,11 +31,12 @@ _MOVED: Final = "it has moved to another cluster: remove it from the file, or ru
 
 
 class SettingsPlanner:
-    def __init__(self, plan: Plan, state: State, *, prune: bool, allow_over_quota: bool) -> None:
+    def __init__(self, plan: Plan, state: State, *, prune: bool, allow_over_quota: bool, is_complete: bool) -> None:
         self._plan = plan
         self._state = state
         self._prune = prune
         self._allow_over_quota = allow_over_quota
+        self._is_complete = is_complete
         self._current = {copy.name: copy for copy in reversed(state.keyspaces)}
         self._changes: dict[str, KeyspaceSettings] = {}
         """The settings to store, for each keyspace that is created or updated."""
@@ -95,6 +96,8 @@ class SettingsPlanner:
                 Note("keyspace", name, f"--prune removes its common name {quoted(other)}") for other in kept
             ]
             wanted = wanted._replace(common_names=(*wanted.common_names, *kept))
+        if wanted.authorities is None and self._is_complete:
+            wanted = self._without_authorities(current, wanted)
         changed = _differences(current.settings, wanted)
         if changed == KeyspaceSettings():
             return
@@ -102,6 +105,16 @@ class SettingsPlanner:
         self._plan.changes += _diff("keyspace", name, current.settings, changed)
         self._plan.steps[Stage.KEYSPACES].append(UpdateKeyspace(name, changed))
         self._changes[name] = changed
+
+    def _without_authorities(self, current: Keyspace, wanted: KeyspaceSettings) -> KeyspaceSettings:
+        """A complete file that omits a keyspace's authorities removes them, but only with --prune."""
+        if self._prune:
+            return wanted._replace(authorities=())
+        self._plan.unlisted += [
+            Note("keyspace", current.name, f"--prune removes its authority {quoted(authority)}")
+            for authority in current.settings.authorities or ()
+        ]
+        return wanted
 
     def _check(self, declared: DeclaredSettings, changed: KeyspaceSettings, current: Keyspace, old_quota: int) -> None:
         problems = self._plan.problems
@@ -115,7 +128,7 @@ class SettingsPlanner:
             problems.append((declared.lines[RETENTION], text))
         if len(changed.common_names or ()) > MAX_IDENTITIES:
             text = f"with the common names that only --prune removes, the keyspace would have over {MAX_IDENTITIES}"
-            problems.append((declared.lines["common-name"], text))
+            problems.append((declared.lines.get("common-name", declared.line), text))
 
     def _plan_identities(self, keyspaces: Mapping[str, DeclaredSettings]) -> None:
         """Checks that each added identity has one owner in the end, and has its old owner release it first."""

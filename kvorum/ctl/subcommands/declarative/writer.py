@@ -34,7 +34,9 @@ def export(state: State) -> str:
 
     The file lists every setting, so that applying it later also removes a limit that was added meanwhile.
     """
-    document = settings_document(state.default.settings)
+    target = {"cluster": state.cluster_name, "keyspace": state.keyspace_name}
+    document: dict[str, Any] = {key: name for key, name in target.items() if name}
+    document |= settings_document(state.default.settings)
     document["roles"] = {
         name: [_permission_document(*item) for item in sorted(permissions.items())]
         for name, permissions in sorted(state.roles.items())
@@ -86,7 +88,7 @@ def _permission_document(scope: Scope, access: Access) -> dict[str, Any]:
     end = scope.range_end
     document: dict[str, Any] = {access: _key_text(key)}
     if (key, end) == (b"\0", FROM_KEY):
-        document = {access: "", "prefix": True}
+        document = {access: "", "from-key": True}
     elif key and end == end_of_prefix(key):
         document["prefix"] = True
     elif key and end == FROM_KEY:

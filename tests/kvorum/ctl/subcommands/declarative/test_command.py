@@ -118,7 +118,7 @@ def test_member_reaches_random_states_despite_interruptions_and_lost_responses(m
     state = EMPTY
     for _ in range(rounds(80)):
         state = with_keyspaces_of(random_state(rng), state)
-        line = command(export(state), "--prune")
+        line = command(export(state), "--prune --yes")
         status = 1
         while status:
             error = rng.choice((EtcdError("stopped", Code.ABORTED), Unavailable("lost", Code.UNAVAILABLE)))
@@ -138,7 +138,7 @@ def test_etcd_reaches_random_users_and_roles(command):
     with start_etcd() as etcd:
         for _ in range(rounds(80)):
             state = random_state(rng, for_etcd=True)
-            succeed(etcd, command(export(state), "--prune"))
+            succeed(etcd, command(export(state), "--prune --yes"))
             users = {name: user._replace(no_password=None) for name, user in state.users.items()}
             assert succeed(etcd, "cluster export") == export(state._replace(users=users))
         assert "line 6: etcd has no user patterns" in ctl(etcd, command(FILE)).errors
