@@ -410,7 +410,13 @@ ROOT: Final = Command(
         _group(
             "snapshot",
             "Back up a member's database.",
-            Command("save", "Save a snapshot to a file, for `kvorumutl snapshot restore`.", _SAVE, "FILE"),
+            Command(
+                "save",
+                "Save a snapshot to a file, for `kvorumutl snapshot restore`.",
+                _SAVE,
+                "FILE",
+                long_help="It has all keyspaces. --keyspace=NAME saves one, and --keyspace=- the default one.",
+            ),
             *(
                 Command(
                     name,

@@ -7,6 +7,8 @@ from kvorum.base.cli.flags import INT, REPEATED, STRINGS, UINT, Flag, duration, 
 ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
 PRETTY: Final = "pretty"
 """The format `simple` for people: with aligned columns, and on a terminal with colours, prompts and progress bars."""
+DEFAULT_KEYSPACE: Final = "-"
+"""Selects only the default keyspace, in the commands that would otherwise cover all."""
 GLOBAL_FLAGS: Final = (
     Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated gRPC endpoints of the cluster."),
     text(

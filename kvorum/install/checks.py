@@ -36,6 +36,7 @@ from kvorum.install.interfaces import Findings, Handshakes, Values
 from kvorum.install.layout import BACKUP, GATEWAY, MEMBER, PROXY, REPLICA, SNAPSHOT, Role
 from kvorum.node import datadir, tls
 from kvorum.node.config import Config, TokenKind
+from kvorum.node.processes.child import ListenerKind
 from kvorum.node.processes.listeners import configured_listeners
 from kvorum.proxy.server import command as proxy_command
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
@@ -46,6 +47,11 @@ from kvorum.tools.backup.stores.urls import directory_of, open_store
 
 BUCKET_TIMEOUT_S: Final = 10.0
 
+_URL_FLAGS: Final = {
+    ListenerKind.PEERS: "listen-peer-urls",
+    ListenerKind.HTTP: "listen-client-http-urls",
+    ListenerKind.METRICS: "listen-metrics-urls",
+}
 _FILE_VARIABLES: Final = (
     *("SSL_CERT_FILE", "SSL_CERT_DIR", "AWS_CA_BUNDLE"),
     *("AWS_WEB_IDENTITY_TOKEN_FILE", "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE", "AZURE_FEDERATED_TOKEN_FILE"),
@@ -81,7 +87,9 @@ def check_member(config: Config, flags: Values, pids: Collection[int]) -> Findin
         token_keys = _check_token_keys(config, log)
         listeners = configured_listeners(config)
         # An http and an https URL for the same purpose share their socket.
-        distinct = {(url.host, purpose): url for url, purpose in listeners}
+        distinct = {
+            (url.host, purpose): (_URL_FLAGS.get(purpose, "listen-client-urls"), url) for url, purpose in listeners
+        }
         found = _check_listeners(list(distinct.values()), [], pids)
         mistakes = own_host.member_mistakes(config, flags, log, is_running=bool(pids))
     return found._replace(warnings=log.texts, mistakes=mistakes, files=dict.fromkeys(token_keys, "--auth-token"))
@@ -123,12 +131,15 @@ def _check_token_keys(config: Config, log: Logger) -> list[str]:
     return [path for path in (tokens.public_key_file, tokens.private_key_file) if path]
 
 
-def _check_listeners(urls: Sequence[Url], addresses: Sequence[str], pids: Collection[int]) -> Findings:
-    """Returns the ports and sockets of these listeners. An address is HOST:PORT or unix:PATH."""
-    tcp = [address for address in addresses if not address.startswith("unix:")]
-    tcp += [url.host for url in urls if not url.is_unix]
-    sockets = [address.removeprefix("unix:").removeprefix("//") for address in addresses if address not in tcp]
-    sockets += [url.socket_path for url in urls if url.is_unix]
+def _check_listeners(
+    urls: Sequence[tuple[str, Url]], addresses: Sequence[tuple[str, str]], pids: Collection[int]
+) -> Findings:
+    """Returns the ports and sockets of these listeners, each after its flag. An address is HOST:PORT or unix:PATH."""
+    tcp = [(flag, address) for flag, address in addresses if not address.startswith("unix:")]
+    tcp += [(flag, url.host) for flag, url in urls if not url.is_unix]
+    paths = [address.removeprefix("unix:") for _, address in addresses if address.startswith("unix:")]
+    sockets = [path.removeprefix("//") for path in paths]
+    sockets += [url.socket_path for _, url in urls if url.is_unix]
     return Findings(ports=ports.check_free(tcp, pids), sockets=sockets)
 
 
@@ -161,7 +172,8 @@ def _check_proxy(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Find
     with_discovered_endpoints(config, log)
     if flags["credentials"] and read_credential(flags["cert"]).expires_s < time.time():
         raise CommandFailed(f"{flags['cert']} has expired: issue it again")
-    found = _check_listeners([config.metrics_addr] if config.metrics_addr else [], [config.listen_addr], pids)
+    metrics = [("metrics-addr", config.metrics_addr)] if config.metrics_addr else []
+    found = _check_listeners(metrics, [("listen-addr", config.listen_addr)], pids)
     files = dict.fromkeys(_files_in(namespaces), config.namespaces_file)
     return found._replace(files=files, mistakes=own_host.proxy_mistakes(config, flags.changed))
 
@@ -199,8 +211,10 @@ def _check_gateway(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Fi
         discover(config, srv_records, verifier(config.trusted_ca_file, config.discovery_srv), log)
     if config.cacert or config.cert:
         wire_tls.client_context(ca=config.cacert, certificate=config.cert, key=config.key)
-    metrics = [gateway.resolve_metrics_addr(config.metrics_addr, resolve_host)] if config.metrics_addr else []
-    return _check_listeners([], [f"[{host}]:{port}" for host, port in (listen, *metrics)], pids)
+    addresses = {"listen-addr": listen}
+    if config.metrics_addr:
+        addresses["metrics-addr"] = gateway.resolve_metrics_addr(config.metrics_addr, resolve_host)
+    return _check_listeners([], [(flag, f"[{host}]:{port}") for flag, (host, port) in addresses.items()], pids)
 
 
 def _check_backup(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Findings:
@@ -224,7 +238,7 @@ def _check_backup(flags: ParsedFlags, pids: Collection[int], log: Logger) -> Fin
     if directory_of(flags["to"]) is None:
         open_store(flags["to"], create=False)
         read_files = dict(_files_in_variables())
-    addresses = [flags["listen-metrics"]] if flags["listen-metrics"] else []
+    addresses = [("listen-metrics", flags["listen-metrics"])] if flags["listen-metrics"] else []
     return Findings(files=read_files, ports=ports.check_free(addresses, pids))
 
 

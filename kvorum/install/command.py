@@ -50,6 +50,7 @@ _MEMBER_FLAGS: Final = (
     switch("from-etcd", "Stop this machine's etcd, and take over its settings and data."),
     text("etcd-unit", "With --from-etcd, the systemd unit of etcd.", "etcd"),
     switch("leave-behind", "With --from-etcd, go ahead although etcd's v2 keys are not converted."),
+    text("drop-directives", "With --from-etcd, directives of etcd's unit to do without, separated by commas."),
     switch("abort", "With --from-etcd, remove the member and start etcd again, unless kvorum's cluster exists."),
     text("cert", "With your own PKI, a client certificate for kvorumctl, restarts and snapshots."),
     text("key", "The private key of --cert."),
@@ -121,8 +122,8 @@ def install(call: Invocation) -> None:
         else:
             takeover.install(changes, request, etcd)
 
-    if _is_set(call.flags, "abort"):
-        _run(call, "Removed the member, and started etcd.", lambda changes, _host: takeover.abort(changes))
+    if etcd and call.flags["abort"]:
+        _run(call, "Removed the member, and started etcd.", lambda changes, _host: takeover.abort(changes, etcd.unit))
     else:
         _run(call, outcome, make_plan)
 
@@ -136,12 +137,14 @@ def _client_files(flags: ParsedFlags) -> dict[str, str]:
 
 def _etcd_options(flags: ParsedFlags) -> EtcdOptions | None:
     if not flags["from-etcd"]:
-        for name in flags.changed & {"etcd-unit", "leave-behind", "abort"}:
+        for name in flags.changed & {"etcd-unit", "leave-behind", "drop-directives", "abort"}:
             raise BadFlag(f"--{name} requires --from-etcd")
         return None
     if not re.fullmatch(r"\w[\w:.@-]*", flags["etcd-unit"], re.ASCII):
         raise BadFlag("--etcd-unit must be the name of one unit")
-    return EtcdOptions(flags["etcd-unit"], flags["leave-behind"])
+    unit = flags["etcd-unit"] if "etcd-unit" in flags.changed else ""
+    dropped = [key.strip("= ") for key in flags["drop-directives"].split(",") if key]
+    return EtcdOptions(unit, flags["leave-behind"], dropped)
 
 
 def upgrade(call: Invocation) -> None:

@@ -62,7 +62,10 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
     _check_recovery(running, config, given, peers)
     _check_data_is_kept(machine, running, config, given)
 
-    values |= _place_inputs(changes, request, unit, values, old)
+    placed = _place_inputs(changes, request, unit, values, old)
+    values |= placed
+    if "auth-token" in placed:  # The member reads copies of its keys.
+        findings = findings._replace(files={})
     if config.join and request.client.get("cert") and own_files.RESTORE_ALLOWED_CN not in given:
         values = own_files.allow_restore(changes, values)
     sandbox.provide(changes, MEMBER, unit, values, findings)

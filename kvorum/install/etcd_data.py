@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.base.cli.commands import CommandFailed
+from kvorum.base.etcd_files.page import CorruptFile
+from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.runtime.durable_files import durable_file
 from kvorum.base.telemetry.log import Level, LogFormat, Logger
 from kvorum.install.interfaces import Etcd
@@ -16,6 +18,39 @@ from kvorum.utl.files import file_errors
 from kvorum.utl.migrate import Source, Stopped, cluster_version, open_stopped
 
 PART_BYTES: Final = 1 << 20
+
+_CHECKS_NESTED_TRANSACTIONS: Final = (3, 6)
+_FIRST_UNSAFE: Final = (3, 5, 0)
+_FIRST_SAFE: Final = (3, 5, 6)
+"""A kill of the releases between these could leave a database that disagrees with the index that it records."""
+
+
+def survives_kill(etcd: Etcd) -> bool:
+    """Whether the log of the running etcd could be replayed exactly if it were killed now.
+
+    Before 3.6, the log does not show which nested transactions etcd has denied. It writes to its database during this
+    read, so only a row that shows authentication as disabled counts.
+    """
+    if not etcd.version or _FIRST_UNSAFE <= tuple(etcd.version) < _FIRST_SAFE:
+        return False
+    try:
+        with Path(etcd.data_dir, "member/snap/db").open("rb") as opened:
+            file = BackupDatabase(opened.fileno())
+            auth = dict(file.rows(b"auth"))
+            version = tuple(int(part) for part in cluster_version(file).split(".")[:2])
+    except OSError, CorruptFile, ValueError:
+        return False
+    has_no_auth = b"authRevision" in auth and auth.get(b"authEnabled") != b"\1"
+    return has_no_auth or version >= _CHECKS_NESTED_TRANSACTIONS
+
+
+def has_leftovers(etcd_dir: str) -> bool:
+    """Whether the running etcd was restored from a file with kvorum's own data. False if a write disturbs the read."""
+    try:
+        with Path(etcd_dir, "member/snap/db").open("rb") as opened:
+            return bool(BackupDatabase(opened.fileno()).leftovers)
+    except CorruptFile:
+        return False
 
 
 def copy_data(etcd: Etcd, data_dir: str, owner: tuple[int, int]) -> EtcdCopy:

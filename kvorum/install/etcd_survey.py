@@ -1,11 +1,12 @@
 """Examines the running etcd of this machine, and collects every obstacle to replacing it."""
 
 import asyncio
+import mmap
 import os
-import shutil
 import ssl
 import time
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from http.client import HTTPException, HTTPMessage
 from pathlib import Path
@@ -15,7 +16,6 @@ import orjson
 
 from kvorum import Client, EtcdError
 from kvorum.base.cli.commands import CommandFailed, parse_command_line
-from kvorum.base.cli.tables import format_size
 from kvorum.base.net.urls import Url, parse_url
 from kvorum.base.wire import tls as wire_tls
 from kvorum.base.wire.tls.causes import CLIENT, SERVER
@@ -23,16 +23,13 @@ from kvorum.base.wire.tls.checks import find_problems
 from kvorum.client import api
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session, create_client
-from kvorum.errors import Code
-from kvorum.install import etcd_settings, etcd_unit, member_file
+from kvorum.errors import USER_NOT_FOUND, Code
+from kvorum.install import etcd_data, etcd_settings, etcd_unit, member_file
 from kvorum.install.interfaces import Etcd, EtcdOptions, EtcdPeer, EtcdSurvey, Values
-from kvorum.install.layout import MEMBER
 from kvorum.install.own_files import client_files, verification_flags
 from kvorum.node import tls
 from kvorum.node.config import Config
-from kvorum.node.datadir import NEW_WAL_BYTES
 from kvorum.node.join.calls import TIMEOUT_S, send_all
-from kvorum.node.join.staging import SPACE_FACTOR
 from kvorum.node.join.waiting import JOIN_STATUS, JOIN_WITHDRAW, Call
 from kvorum.node.remote.remote_cluster import CLUSTER_ID_HEADER, RemoteMember, read_cluster_id, read_members
 from kvorum.node.remote.remote_http import connection_to
@@ -43,18 +40,26 @@ PEER_WAIT_S: Final = 20.0
 """Another machine's ports are closed between the stop of its etcd and the start of its member."""
 
 _HTTP_ERRORS: Final = (OSError, ValueError, HTTPException)
+_UNKNOWN_USER: Final = (USER_NOT_FOUND.message, "auth: user not found")
 _NEEDS_LOGIN: Final = (Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED, Code.PERMISSION_DENIED)
 
 
 def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
     """No check needs a quorum, because etcd may have stopped on the other machines. Raises CommandFailed."""
     process = etcd_unit.find_process(options.unit)
-    values, obstacles, warnings = etcd_settings.translate(
-        process.arguments, process.environ, process.directory, lambda path: Path(path).read_bytes()
-    )
+    with _program_of(process.pid) as program:
+        values, obstacles, warnings = etcd_settings.translate(
+            process.arguments, process.environ, process.directory, lambda path: Path(path).read_bytes(), program
+        )
+    obstacles += etcd_unit.unit_obstacles(options.unit)
+    warnings += etcd_unit.unit_warnings(options.unit)
+    if etcd_data.has_leftovers(process.data_dir):
+        warnings.append("etcd's database has outdated keyspaces or settings of an earlier kvorum, which are left out")
     etcd = Etcd(options.unit, process.data_dir, process.wal_dir, settings=values)
-    obstacles += etcd_unit.dependency_obstacles(options.unit)
-    obstacles += _space_obstacles(process.data_dir, given.get("data-dir", MEMBER.state_dir))
+    database_bytes = Path(process.data_dir, "member/snap/db").stat().st_size
+    result = EtcdSurvey(etcd, obstacles, warnings, etcd_unit.read_unit(options.unit, process.pid), database_bytes)
+    if not values:  # Its file was rejected, and the defaults would only cause false obstacles.
+        return result
     effective = _without(values, etcd_settings.ignored_settings(values))
     client = client_files(client, {**effective, **given})
     try:
@@ -63,6 +68,7 @@ def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
         obstacles += _certificate_obstacles(config, client)
         client |= verification_flags(config)
         cluster_id, members, version = _own_view(config)
+        etcd = etcd._replace(version=version)
         if version < (3, 4):
             obstacles.append(f"etcd has version {version[0]}.{version[1]}: upgrade it to 3.4 or later")
         if version >= (3, 6):  # It has no v2 API, and ignores this setting.
@@ -86,7 +92,13 @@ def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
         obstacles += _peer_obstacles(config, members)
     except (CommandFailed, OSError) as error:
         obstacles.append(str(error))
-    return EtcdSurvey(etcd, obstacles, warnings)
+    return result._replace(etcd=etcd, obstacles=obstacles, warnings=warnings)
+
+
+@contextmanager
+def _program_of(pid: int) -> Iterator[etcd_settings.Program]:
+    with Path(f"/proc/{pid}/exe").open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+        yield etcd_settings.Program(lambda text: content.find(text.encode()) >= 0)
 
 
 def _without(values: Values, names: Collection[str]) -> dict[str, str]:
@@ -95,16 +107,6 @@ def _without(values: Values, names: Collection[str]) -> dict[str, str]:
 
 def _config(values: Values) -> Config:
     return member_file.parse(member_file.edit(b"", {name: value for name, value in values.items() if value})).config
-
-
-def _space_obstacles(etcd_dir: str, data_dir: str) -> Iterator[str]:
-    needed_bytes = (1 + SPACE_FACTOR) * Path(etcd_dir, "member/snap/db").stat().st_size + NEW_WAL_BYTES
-    existing = next(path for path in (Path(data_dir), *Path(data_dir).parents) if path.exists())
-    free_bytes = shutil.disk_usage(existing).free
-    if free_bytes < needed_bytes:
-        yield f"{data_dir} needs {format_size(needed_bytes)} of disk space, and has {format_size(free_bytes)}"
-    if Path(data_dir).resolve().is_relative_to(etcd_dir):
-        yield f"--data-dir must be outside etcd's {etcd_dir}, which stays untouched"
 
 
 def _certificate_obstacles(config: Config, client: Values) -> Iterator[str]:
@@ -141,14 +143,14 @@ def _member_list(url: Url, context: ssl.SSLContext) -> tuple[int, Sequence[Remot
     return read_cluster_id(headers.get(CLUSTER_ID_HEADER, "")), read_members(body)
 
 
-def _own_view(config: Config) -> tuple[int, Sequence[RemoteMember], tuple[int, int]]:
-    """Returns etcd's cluster ID, members and minor version from its peer port, which needs no login."""
+def _own_view(config: Config) -> tuple[int, Sequence[RemoteMember], tuple[int, ...]]:
+    """Returns etcd's cluster ID, members and version from its peer port, which needs no login."""
     errors = []
     for url in dict.fromkeys((*config.initial_advertise_peer_urls, *config.listen_peer_urls)):
         try:
             context = _peer_context(config)
-            major, minor, *_ = orjson.loads(_get(url, context, "/version")[1])["etcdserver"].split(".")
-            return *_member_list(url, context), (int(major), int(minor))
+            version = orjson.loads(_get(url, context, "/version")[1])["etcdserver"].partition("-")[0]
+            return *_member_list(url, context), tuple(map(int, version.split(".")[:3]))
         except (*_HTTP_ERRORS, KeyError) as error:
             errors.append(f"{url}: {error}")
     raise CommandFailed(f"cannot list etcd's members: {'; '.join(errors)}")
@@ -201,7 +203,12 @@ def _operator_obstacles(session: Session) -> Iterator[str]:
                 yield "etcd has a CORRUPT alarm, so the most recent member may have wrong data: repair etcd first"
             connection.call(api.HASH_KV, HashKVRequest(revision=1 << 62))
     except EtcdError as error:
-        if _is_denial(error):
+        if error.message in _UNKNOWN_USER:
+            yield (
+                "etcd has authentication, and --cert names none of its users: add that user with the root role, name "
+                "root's certificate, or export ETCDCTL_USER=root:PASSWORD"
+            )
+        elif _is_denial(error):
             yield (
                 f"etcd has authentication, and kvorumctl needs the root role ({error.message}): give it to the user "
                 "that --cert names, or export ETCDCTL_USER=root:PASSWORD"
@@ -210,7 +217,7 @@ def _operator_obstacles(session: Session) -> Iterator[str]:
 
 def _is_denial(error: EtcdError) -> bool:
     """In etcd 3.4 and 3.5.1, the maintenance service sends its denials without a code."""
-    return error.code in _NEEDS_LOGIN or error.message.startswith("auth: ")
+    return error.code in _NEEDS_LOGIN or error.message in _UNKNOWN_USER or error.message.startswith("auth: ")
 
 
 def _get_v2(url: str, client: Values, path: str) -> Any:

@@ -5,15 +5,22 @@ files, specifiers and wrapper scripts, and shows the directories that etcd reall
 """
 
 import os
+import shutil
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.base.cli.commands import CommandFailed
+from kvorum.install.interfaces import FENCE_NAME, EtcdUnit
+from kvorum.install.layout import UNITS
 from kvorum.install.systemctl import run, unit_pids, unit_properties
 
 STATIC_POD: Final = "/etc/kubernetes/manifests/etcd.yaml"
+GRACE_S: Final = 2.0
+"""Enough for etcd to hand over its leadership. It then only waits for open watches, for up to half a minute."""
 
+_POLL_S: Final = 0.1
 _OTHER_METHODS: Final = "See the other methods in the manual's page on migration."
 
 
@@ -59,17 +66,76 @@ def read_process(pid: int) -> EtcdProcess | None:
     return EtcdProcess(pid, arguments, environ, directory, str(database.parents[2]), str(segment.parent))
 
 
-def dependency_obstacles(unit: str) -> list[str]:
+def read_unit(unit: str, pid: int) -> EtcdUnit:
+    """`pid` is etcd's. The drop-ins for all services are left out, because the member gets them too."""
+    found = unit_properties(unit, "FragmentPath,DropInPaths,Before,WantedBy,RequiredBy,Slice,OOMScoreAdjust")
+    paths = map(Path, [*found["FragmentPath"].split(), *found["DropInPaths"].split()])
+    own_paths = [path for path in paths if path.parent.name != "service.d" and path.name != FENCE_NAME]
+    # systemd orders every service before these, so the member needs no directive for them.
+    implicit = {"shutdown.target", *(name for name in found["WantedBy"].split() if name.endswith(".target"))}
+    later_units = sorted(set(found["Before"].split()) - implicit)
+    observed = _priorities(pid, int(found["OOMScoreAdjust"] or 0))
+    if found["Slice"] not in ("", "system.slice"):
+        observed["Slice"] = found["Slice"]
+    return EtcdUnit([path.read_text(errors="surrogateescape") for path in own_paths], later_units, observed)
+
+
+def _priorities(pid: int, unit_oom_score: int) -> dict[str, str]:
+    """Returns the directives for those that differ from systemd's own."""
+    directives = {}
+    if (nice := os.getpriority(os.PRIO_PROCESS, pid)) != os.getpriority(os.PRIO_PROCESS, 1):
+        directives["Nice"] = str(nice)
+    if (cpus := os.sched_getaffinity(pid)) != os.sched_getaffinity(1):
+        directives["CPUAffinity"] = " ".join(map(str, sorted(cpus)))
+    if (oom_score := int(Path(f"/proc/{pid}/oom_score_adj").read_text())) != unit_oom_score:
+        directives["OOMScoreAdjust"] = str(oom_score)
+    if shutil.which("ionice"):
+        io_class, _, priority = run("ionice", "--pid", str(pid)).strip().partition(": prio ")
+        if io_class in ("realtime", "best-effort", "idle"):
+            directives["IOSchedulingClass"] = io_class
+            directives["IOSchedulingPriority"] = priority or "7"
+    return directives
+
+
+def unit_obstacles(unit: str) -> list[str]:
     """Other dependencies tolerate a unit that is skipped for its condition."""
-    found = unit_properties(unit, "BoundBy,RequisiteOf")
-    return [
+    found = unit_properties(unit, "BoundBy,RequisiteOf,UpheldBy,NeedDaemonReload")
+    obstacles = [
         f"{other} runs only while {unit} does: change its BindsTo= or Requisite= to Wants="
-        for other in " ".join(found.values()).split()
+        for other in f"{found['BoundBy']} {found['RequisiteOf']}".split()
     ]
+    obstacles += [
+        f"{other} would keep starting {unit}: change its Upholds= to Wants=" for other in found["UpheldBy"].split()
+    ]
+    if found["NeedDaemonReload"] == "yes" and not Path(UNITS, f"{unit}.d", FENCE_NAME).exists():
+        obstacles.append(f"the files of {unit} have changed since systemd read them: run `systemctl daemon-reload`")
+    return obstacles
 
 
-def stop(unit: str, fence: str) -> None:
+def unit_warnings(unit: str) -> list[str]:
+    parts = unit_properties(unit, "ConsistsOf")["ConsistsOf"].split()
+    return [f"{other} has PartOf={unit}, and will not restart with the member" for other in parts]
+
+
+def stop(unit: str, fence: str, *, may_kill: bool) -> None:
     """Stops only this unit, because those that require it are the clients, which should keep running."""
     if fence not in unit_properties(unit, "DropInPaths")["DropInPaths"].split():
         raise CommandFailed(f"systemd has not loaded {fence}, so {unit} could start again")
-    run("systemctl", "stop", "--job-mode=ignore-dependencies", unit)
+    command = ("systemctl", "stop", "--job-mode=ignore-dependencies", unit)
+    if may_kill:
+        run(*command, "--no-block")
+        if not _stops_within(unit, GRACE_S):
+            with suppress(CommandFailed):  # It has just exited. Otherwise the next command waits for that.
+                run("systemctl", "kill", "--signal=KILL", unit)
+    run(*command)
+    if unit_properties(unit)["ActiveState"] == "failed":
+        run("systemctl", "reset-failed", unit)
+
+
+def _stops_within(unit: str, timeout_s: float) -> bool:
+    deadline = time.monotonic() + timeout_s
+    while unit_properties(unit)["ActiveState"] not in ("inactive", "failed"):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(_POLL_S)
+    return True

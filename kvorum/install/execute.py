@@ -116,8 +116,8 @@ def apply(step: steps.Step) -> None:
 
 def _apply_for_etcd(step: steps.Step) -> None:
     match step:
-        case steps.StopEtcd(unit, fence):
-            etcd_unit.stop(unit, fence)
+        case steps.StopEtcd(etcd):
+            etcd_unit.stop(etcd.unit, etcd.fence, may_kill=etcd_data.survives_kill(etcd))
         case steps.CopyEtcd(etcd, owner):
             copy = etcd_data.copy_data(etcd, etcd.member_dir, account(owner))
             report(f"its log ends at term {copy.last_term}, index {copy.last_index}")

@@ -10,10 +10,10 @@ from typing import Final, NamedTuple
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net.cluster_secret import BadSecret, ClusterSecret
 from kvorum.base.protocol.identities import CA_FILE, TENANT_CA_FILE
-from kvorum.install import mounts
+from kvorum.install import etcd_disks, mounts
 from kvorum.install.changes import Changes
 from kvorum.install.interfaces import Values
-from kvorum.install.layout import BACKUP, BACKUP_KEYS, ETC, HIDDEN, ROLES, SECRET, Role, is_within
+from kvorum.install.layout import BACKUP, BACKUP_KEYS, ETC, HIDDEN, MEMBER, ROLES, SECRET, Role, is_within
 from kvorum.install.steps import MakeDirectory, Own
 from kvorum.install.units import Outputs, Unit, quoted_path
 from kvorum.node.datadir import LOST_AND_FOUND
@@ -196,7 +196,9 @@ def _replacement_problem(name: str, old: bytes, new: bytes) -> str:
 
 def place_outputs(changes: Changes, role: Role, unit: Unit, values: Values, given: Collection[str]) -> Outputs:
     """Creates the directories that the server writes, or raises CommandFailed if it could not write them."""
-    mount_points = mounts.find(changes, role, [path for _, path in _output_directories(role, values)])
+    paths = [path for _, path in _output_directories(role, values)]
+    mount_points = mounts.find(changes, role, paths)
+    hidden_parents = etcd_disks.hidden_parents(changes, unit, paths) if role == MEMBER else {}
     directories = set()
     for name, path in _output_directories(role, values):
         if (info := changes.machine.info(path)) and not stat.S_ISDIR(info.mode):
@@ -209,11 +211,18 @@ def place_outputs(changes: Changes, role: Role, unit: Unit, values: Values, give
             if quoted_path(path) in changes.text(role.drop_in):
                 directories.add(path)
             continue
-        _check_reachable(changes, role, unit, name, path)
-        _make_writable(changes, role, unit, name, path, may_create=name in given)
+        _check_visible(role, name, path)
+        is_behind_hidden_parent = bool(hidden_parents.get(path))
+        if not is_behind_hidden_parent:
+            _check_reachable(changes, unit, name, path)
+        if changes.machine.info(path) is None:
+            may_create = name in given or (path in hidden_parents and path in mount_points)
+            _create(changes, unit, name, path, may_create=may_create)
+        elif not _is_writable(changes, unit, path, is_behind_hidden_parent=is_behind_hidden_parent):
+            _make_writable(changes, role, unit, name, path)
         directories.add(path)
     _check_log_files(changes, role, unit, values)
-    return Outputs(sorted(directories), mount_points)
+    return Outputs(sorted(directories), mount_points, etcd_disks.drop_in_text(unit, hidden_parents, mount_points))
 
 
 def _own_restored_data(changes: Changes, user: str, data_dir: str) -> None:
@@ -224,29 +233,37 @@ def _own_restored_data(changes: Changes, user: str, data_dir: str) -> None:
         changes.add(Own(data, user))
 
 
-def _check_reachable(changes: Changes, role: Role, unit: Unit, name: str, path: str) -> None:
+def _check_visible(role: Role, name: str, path: str) -> None:
     if is_within(path, *HIDDEN) or re.search(r'["\\]', path):
         rule = f"be outside {', '.join(HIDDEN)}, and have no double quote or backslash"
         raise CommandFailed(f"--{name}: the unit cannot use {path}", hint=f"Like {role.state_dir}, it must {rule}.")
+
+
+def _check_reachable(changes: Changes, unit: Unit, name: str, path: str) -> None:
     ancestor = next((str(parent) for parent in PurePath(path).parents if changes.machine.info(str(parent))), "/")
     if not changes.machine.can_access(unit.user, ancestor, "x", unit.groups):
         raise CommandFailed(f"--{name}: the unit's user {unit.user} cannot enter {ancestor}")
 
 
-def _make_writable(changes: Changes, role: Role, unit: Unit, name: str, path: str, *, may_create: bool) -> None:
-    machine = changes.machine
-    user = unit.user
-    if machine.info(path) is None:
-        if not may_create:
-            raise CommandFailed(f"{path} does not exist: mount it, or pass --{name} again to create it")
-        changes.add(MakeDirectory(path, user))
-    elif not machine.can_access(user, path, "w", unit.groups):
-        # Only a new volume or a restored member is certain to hold nothing of another program.
-        is_unused = set(machine.entries(path)) <= {LOST_AND_FOUND, "member", "fixtures"}
-        if not is_unused or _SYSTEM_DIRECTORIES.fullmatch(path):
-            hint = _advice_for_directory(changes, role, user, name, path)
-            raise CommandFailed(f"--{name}: the unit's user {user} cannot write to {path}", hint=hint)
-        changes.add(Own(path, user))
+def _create(changes: Changes, unit: Unit, name: str, path: str, *, may_create: bool) -> None:
+    if not may_create:
+        raise CommandFailed(f"{path} does not exist: mount it, or pass --{name} again to create it")
+    changes.add(MakeDirectory(path, unit.user))
+
+
+def _is_writable(changes: Changes, unit: Unit, path: str, *, is_behind_hidden_parent: bool) -> bool:
+    if is_behind_hidden_parent:  # Outside the unit, its user cannot reach it.
+        return changes.machine.is_owner(unit.user, path)
+    return changes.machine.can_access(unit.user, path, "w", unit.groups)
+
+
+def _make_writable(changes: Changes, role: Role, unit: Unit, name: str, path: str) -> None:
+    # Only a new volume or a restored member is certain to hold nothing of another program.
+    is_unused = set(changes.machine.entries(path)) <= {LOST_AND_FOUND, "member", "fixtures"}
+    if not is_unused or _SYSTEM_DIRECTORIES.fullmatch(path):
+        hint = _advice_for_directory(changes, role, unit.user, name, path)
+        raise CommandFailed(f"--{name}: the unit's user {unit.user} cannot write to {path}", hint=hint)
+    changes.add(Own(path, unit.user))
 
 
 def _advice_for_directory(changes: Changes, role: Role, user: str, name: str, path: str) -> str:

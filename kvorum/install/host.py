@@ -5,6 +5,7 @@ import hashlib
 import os
 import pwd
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -70,6 +71,15 @@ class Host:
     def link_target(self, path: str) -> str:
         return str(Path(path).readlink()) if Path(path).is_symlink() else ""
 
+    def real_path(self, path: str) -> str:
+        return os.path.realpath(path)
+
+    def free_bytes(self, path: str) -> int:
+        return shutil.disk_usage(next(each for each in (Path(path), *Path(path).parents) if each.exists())).free
+
+    def is_owner(self, user: str, path: str) -> bool:
+        return self.has_user(user) and Path(path).stat().st_uid == account(user)[0]
+
     def has_user(self, user: str) -> bool:
         try:
             return bool(account(user))
@@ -104,6 +114,9 @@ class Host:
         started_s = time.time() - time.monotonic() + int(unit["ExecMainStartTimestampMonotonic"] or 0) / 1e6
         return UnitState(unit["UnitFileState"] == "enabled", is_running, started_s, unit["ActiveState"] == "active")
 
+    def unit_name(self, name: str) -> str:
+        return unit_properties(name, "Id")["Id"]
+
     def peers(self, config: Config) -> Peers:
         return cluster.query_peers(config)
 
@@ -112,7 +125,7 @@ class Host:
 
     def survey_etcd(self, options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
         self._etcd_pids = unit_pids(options.unit)
-        return etcd_survey.survey(options._replace(unit=unit_properties(options.unit, "Id")["Id"]), given, client)
+        return etcd_survey.survey(options, given, client)
 
     def query_others(self, config: Config, cluster_id: int, *, withdraws: bool) -> Mapping[str, EtcdPeer]:
         return etcd_survey.query_others(config, cluster_id, withdraws=withdraws)

@@ -2,10 +2,12 @@
 
 from collections.abc import Mapping, Sequence
 from enum import Enum, auto
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvorum.install.layout import MEMBER, UNITS, Role
 from kvorum.node.config import Config
+
+FENCE_NAME: Final = "zz-kvorum.conf"
 
 Values = Mapping[str, str]
 """Flags or environment variables by name, with their values as on a command line."""
@@ -77,8 +79,10 @@ class Handshakes(NamedTuple):
 
 
 class EtcdOptions(NamedTuple):
-    unit: str = "etcd"
+    unit: str = ""
+    """Empty for the default: the unit that has been replaced already, or else `etcd`."""
     leaves_v2_behind: bool = False
+    dropped_directives: Sequence[str] = ()
 
 
 class Etcd(NamedTuple):
@@ -94,17 +98,36 @@ class Etcd(NamedTuple):
     """Its settings, translated for the member."""
     member_dir: str = MEMBER.state_dir
     """The member's data directory."""
+    member_wal_dir: str = ""
+    """Empty if the member's WAL is in its data directory."""
+    version: Sequence[int] = ()
+
+    @property
+    def member_directories(self) -> dict[str, str]:
+        """By their flags."""
+        return {"data-dir": self.member_dir} | ({"wal-dir": self.member_wal_dir} if self.member_wal_dir else {})
 
     @property
     def fence(self) -> str:
         """The drop-in that keeps its unit from starting. It sorts last, so that no other one resets its condition."""
-        return f"{UNITS}/{self.unit}.d/zz-kvorum.conf"
+        return f"{UNITS}/{self.unit}.d/{FENCE_NAME}"
+
+
+class EtcdUnit(NamedTuple):
+    texts: Sequence[str] = ()
+    """Its file and its drop-ins, in systemd's order."""
+    later_units: Sequence[str] = ()
+    """The loaded units that start after it."""
+    observed: Mapping[str, str] = {}
+    """Directives for what its process has, but may have got from a wrapper such as `nice`."""
 
 
 class EtcdSurvey(NamedTuple):
     etcd: Etcd
     obstacles: Sequence[str] = ()
     warnings: Sequence[str] = ()
+    unit: EtcdUnit = EtcdUnit()
+    database_bytes: int = 0
 
 
 class EtcdPeer(Enum):
@@ -132,7 +155,16 @@ class Machine(Protocol):
     def link_target(self, path: str) -> str:
         """Empty if it is not a symbolic link."""
 
+    def real_path(self, path: str) -> str:
+        """The path without symbolic links. It need not exist."""
+
+    def free_bytes(self, path: str) -> int:
+        """On the file system which has this path, or would have it."""
+
     def has_user(self, user: str) -> bool: ...
+
+    def is_owner(self, user: str, path: str) -> bool:
+        """Whether this user, who may not exist yet, owns an existing path."""
 
     def can_access(self, user: str, path: str, access: str = "r", groups: Sequence[str] = ()) -> bool:
         """Whether a unit of this user, who may not exist yet, has the access `r`, `w` or `x` to an existing path."""
@@ -144,6 +176,9 @@ class Machine(Protocol):
         """That of the file system which has this path, or would have it. It has no symbolic links."""
 
     def unit(self, name: str) -> UnitState: ...
+
+    def unit_name(self, name: str) -> str:
+        """The full name of the unit, also if `name` is an alias."""
 
     def peers(self, config: Config) -> Peers: ...
 

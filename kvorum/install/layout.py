@@ -146,6 +146,9 @@ BACKUP: Final = Role(
     needs_backup_formats=True,
 )
 
+ETCD_DROP_IN: Final = f"{MEMBER.unit_file}.d/00-etcd.conf"
+"""The directives that the member has from etcd's unit. It sorts first, so that other drop-ins override it."""
+
 SERVERS: Final = (MEMBER, PROXY, GATEWAY, BACKUP)
 """The roles of `kvorum install`, in the order of an upgrade."""
 ROLES: Final = (*SERVERS, *MEMBER.companions, RENEWAL)

@@ -13,7 +13,7 @@ from kvorum.install import env_file
 from kvorum.install.changes import Changes
 from kvorum.install.layout import Role
 
-_SYSTEM_MOUNTS: Final = ("/", "/var", "/var/lib", "/var/log")
+SYSTEM_MOUNTS: Final = ("/", "/var", "/var/lib", "/var/log")
 """systemd mounts these before it starts any unit."""
 
 # It reads systemd's own mount table, because in the unit's every writable directory is a mount point. It gives up after
@@ -40,7 +40,7 @@ def find(changes: Changes, role: Role, directories: Iterable[str]) -> dict[str, 
         if known and machine.mount_point(known) != known:
             _report_missing(changes, role, known, directory)
             found[directory] = known
-        elif (current := machine.mount_point(directory)) not in _SYSTEM_MOUNTS:
+        elif (current := machine.mount_point(directory)) not in SYSTEM_MOUNTS:
             found[directory] = current
     return found
 

@@ -5,6 +5,7 @@ read copies, which `kvorum renew` refreshes whenever an original changes.
 """
 
 import json
+import re
 from typing import Final
 
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -27,6 +28,8 @@ DIGESTS: Final = f"{DIRECTORY}/digests.json"
 """Of each original when it was copied. An unchanged original must not undo the operator's own renewal of a copy."""
 ROOT_ENV: Final = f"{ROOT_CREDENTIALS}/env"
 CLIENT_FLAGS: Final = ("cacert", "cert", "key")
+TOKEN_KEY: Final = re.compile(r"(?<=,)(?P<option>pub-key|priv-key)=(?P<path>[^,]+)")
+"""Matches a file in --auth-token."""
 RESTORE_ALLOWED_CN: Final = "restore-allowed-cn"
 
 
@@ -84,14 +87,19 @@ def follow(changes: Changes, given: Values, client: Values, user: str) -> dict[s
     """Copies the given files, and returns the member's settings for them."""
     sources = read_sources(changes)
     files = {name: given[name] for name in MEMBER.inputs if given.get(name)}
-    named = {**files, **(client if "cacert" in sources else client_files(client, given))}
+    auth_token = given.get("auth-token", "")
+    token_keys = {f"jwt-{option}": path for option, path in TOKEN_KEY.findall(auth_token)}
+    named = {**files, **token_keys, **(client if "cacert" in sources else client_files(client, given))}
     named = {name: path for name, path in named.items() if path != f"{DIRECTORY}/{name}"}
     for name, path in named.items():
         if not changes.read(path):
             raise CommandFailed(f"--{name}: {path} is missing or empty")
     _copy_changed(changes, named, user)
     _write_map(changes, SOURCES, sources | named)
-    return {name: f"{DIRECTORY}/{name}" for name in files}
+    settings = {name: f"{DIRECTORY}/{name}" for name in files}
+    if token_keys:
+        settings["auth-token"] = TOKEN_KEY.sub(rf"\g<option>={DIRECTORY}/jwt-\g<option>", auth_token)
+    return settings
 
 
 def allow_restore(changes: Changes, values: Values) -> dict[str, str]:

@@ -34,16 +34,22 @@ class Address(NamedTuple):
         return self.covers(other) or other.covers(self)
 
 
-def check_free(texts: Sequence[str], pids: Collection[int]) -> list[int]:
-    """Returns the ports of these addresses. `pids` are the processes that the new server replaces.
+def check_free(listeners: Sequence[tuple[str, str]], pids: Collection[int]) -> list[int]:
+    """Returns the ports of these addresses, each of which follows its flag. Raises CommandFailed.
 
-    Raises CommandFailed and ListenFailed.
+    `pids` are the processes that the new server replaces.
     """
-    addresses = [_bind(_parse(text), pids) for text in texts]
-    for first, second in combinations(addresses, 2):
+    bound = []
+    for flag, text in listeners:
+        try:
+            bound.append((flag, _bind(_parse(text), pids)))
+        except ListenFailed as error:
+            raise CommandFailed(str(error), hint=f"Free that address, or choose another with --{flag}.") from None
+    for (first_flag, first), (second_flag, second) in combinations(bound, 2):
         if first.overlaps(second):
-            raise CommandFailed(f"two of the server's listeners have the port {first.port}")
-    return [address.port for address in addresses]
+            hint = f"Change --{first_flag} or --{second_flag}."
+            raise CommandFailed(f"two of the server's listeners have the port {first.port}", hint=hint)
+    return [address.port for _, address in bound]
 
 
 def _parse(text: str) -> Address:

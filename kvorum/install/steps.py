@@ -86,9 +86,8 @@ class DeleteTree(Step):
 
 @dataclass
 class StopEtcd(Step):
-    TEXT = "stop {unit}"
-    unit: str
-    fence: str
+    TEXT = "stop {etcd.unit}"
+    etcd: Etcd
 
 
 @dataclass

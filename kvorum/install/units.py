@@ -8,7 +8,7 @@ from kvorum.base.cli.commands import CommandFailed
 from kvorum.install import env_file, mounts
 from kvorum.install.changes import Changes, is_unedited, stamped
 from kvorum.install.interfaces import Release
-from kvorum.install.layout import GATEWAY, MANUAL_PREFIX, MEMBER, Role
+from kvorum.install.layout import ETCD_DROP_IN, GATEWAY, MANUAL_PREFIX, MEMBER, Role
 
 BIND_CAPABILITY: Final = "CAP_NET_BIND_SERVICE"
 
@@ -118,6 +118,8 @@ def unit_for(changes: Changes, release: Release, role: Role) -> Unit:
 
 def installed_unit(changes: Changes, role: Role) -> Unit:
     paths = [f"{role.unit_file}.d/{name}" for name in changes.machine.entries(f"{role.unit_file}.d")]
+    if role == MEMBER and changes.read(ETCD_DROP_IN):  # This plan may be the one that writes it.
+        paths = sorted({*paths, ETCD_DROP_IN})
     drop_ins = {path: changes.text(path) for path in paths if path.endswith(".conf") and path != role.drop_in}
     return Unit(changes.text(role.unit_file), drop_ins)
 
@@ -153,6 +155,8 @@ class Outputs(NamedTuple):
     """Those outside the unit's own, which its sandbox must make writable."""
     mount_points: Mapping[str, str]
     """By directory."""
+    access: str = ""
+    """Further directives that the unit needs to reach them."""
 
 
 def write_unit(changes: Changes, role: Role, unit: Unit, outputs: Outputs) -> None:
@@ -163,7 +167,7 @@ def write_unit(changes: Changes, role: Role, unit: Unit, outputs: Outputs) -> No
         writable = [f"-{path}" if path in outputs.mount_points else path for path in outputs.directories]
         text += f"[Unit]\nRequiresMountsFor={quoted}\n"
         text += f"[Service]\nReadWritePaths={' '.join(map(quoted_path, writable))}\n"
-    text += mounts.drop_in_text(outputs.mount_points)
+    text += mounts.drop_in_text(outputs.mount_points) + outputs.access
     if text:
         changes.write(role.drop_in, f"# kvorum overwrites this file. Put your own settings in another one.\n{text}")
     else:

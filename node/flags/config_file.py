@@ -42,6 +42,11 @@ def read_config_file(
     Raises CheckFailed for a file that cannot be read, a value of the wrong type, or a key that must not be ignored;
     StartFailed for a URL.
     """
+    return read_settings(path, read_document(path, read_file), on_empty)
+
+
+def read_document(path: str, read_file: Callable[[str], bytes]) -> Section | None:
+    """The first half of `read_config_file`. Raises CheckFailed."""
     from kvorum.node.flags.yaml_text import read_yaml  # lazy: slow to import and rarely needed
 
     try:
@@ -53,6 +58,13 @@ def read_config_file(
         raise CheckFailed(f"error converting YAML to JSON: yaml: {error}") from None
     if document is not None and not isinstance(document, Section):
         raise CheckFailed(f"error unmarshaling JSON: {path} is not a map of settings")
+    return document
+
+
+def read_settings(
+    path: str, document: Section | None, on_empty: Callable[[str, str], None] = lambda _name, _key: None
+) -> tuple[dict[str, object], list[DeferredLog]]:
+    """The second half of `read_config_file`."""
     flags: dict[str, object] = {}
     log_records: list[DeferredLog] = []
     empty: dict[str, str] = {}

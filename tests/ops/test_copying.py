@@ -111,9 +111,31 @@ def test_restore_force_new_cluster_and_salvage_preserve_all_data(source, tmp_pat
 
 def test_restore_into_etcd_keeps_default_keyspace_and_save_warns_of_the_rest(source, tmp_path):
     _, file, output = source
-    assert "keyspaces (alpha) and v2 data, which etcd does not restore" in output
+    assert "keyspaces (alpha) and v2 data. For etcd, which would store but not serve them, add --keyspace=-" in output
     with restored(file, tmp_path, kind=Kind.ETCD) as (etcd, _):
         assert server_data_kinds(etcd) == DEFAULT_KEYSPACE_DATA
+
+
+def test_default_keyspace_alone_leaves_nothing_of_kvorum_in_etcd(source, tmp_path):
+    file = tmp_path / "saved/default.db"
+    file.parent.mkdir()
+    output = ctl(source[0], f"snapshot save --keyspace=- {file}")
+    assert "leaves out named keyspaces (alpha) and v2 data" in output and "also holds" not in output
+    assert list(file.parent.iterdir()) == [file] and file.stat().st_mode & 0o777 == 0o600
+    assert b"kvorum" not in file.read_bytes()
+    with restored(file, tmp_path, kind=Kind.ETCD) as (etcd, _):
+        assert server_data_kinds(etcd) == DEFAULT_KEYSPACE_DATA
+
+
+def test_snapshot_of_an_etcd_that_has_outdated_keyspaces_does_not_revive_them(source, tmp_path):
+    file = tmp_path / "etcd.db"
+    with restored(source[1], tmp_path / "etcd", kind=Kind.ETCD) as (etcd, _):
+        assert "also holds" not in ctl(etcd, f"snapshot save {file}")
+    assert b"kvorum_v2" in file.read_bytes()
+    ours, theirs = (utl.tool(kind, "snapshot", "status", file, "-w", "json") for kind in (Kind.KVORUM, Kind.ETCD))
+    assert json.loads(ours.stdout)["hash"] == json.loads(theirs.stdout)["hash"] and "alpha" not in ours.stdout
+    with restored(file, tmp_path / "kvorum") as (server, _):
+        assert server_data_kinds(server) == DEFAULT_KEYSPACE_DATA
 
 
 def test_cutover_reports_uncopied_data_and_only_one_cluster_serves_a_v2_lock(source, tmp_path):

@@ -1,4 +1,4 @@
-"""The parts of a cluster's snapshot file that etcd ignores: named keyspaces and the v2 tree."""
+"""The parts of a cluster's snapshot file that etcd keeps but does not serve: named keyspaces and the v2 tree."""
 
 from __future__ import annotations
 

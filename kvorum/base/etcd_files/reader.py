@@ -8,7 +8,7 @@ from itertools import chain, starmap
 from operator import lt
 from typing import Final
 
-from kvorum.base.etcd_files.batches import BATCH_BYTES, Batch
+from kvorum.base.etcd_files.batches import BATCH_BYTES, Batch, in_batches
 from kvorum.base.etcd_files.page import (
     BRANCH,
     BRANCH_ELEMENT,
@@ -30,9 +30,16 @@ from kvorum.base.etcd_files.page import (
 _DEPTH_MAX: Final = 64
 """Tree depth limit; the largest real tree has six levels."""
 
+OWN_PREFIX: Final = b"kvorum"
+"""Begins the names of the buckets that etcd lacks, and the key of such a row in the bucket "auth"."""
+
 
 class BackupDatabase:
-    """An open bbolt file. Each bucket can be read once; `rewind` allows another pass."""
+    """An open bbolt file. Each bucket can be read once; `rewind` allows another pass.
+
+    An etcd that is restored from kvorum's snapshot keeps kvorum's own buckets and rows, but never changes them. In a
+    file that etcd has written, they are therefore outdated *leftovers*, which only `stored_batches` returns.
+    """
 
     def __init__(self, fd: int, on_read: Callable[[int], object] = lambda _bytes: None) -> None:
         """The caller retains ownership of the descriptor. `on_read` receives the size of each page read.
@@ -48,6 +55,19 @@ class BackupDatabase:
         self._seen = bytearray(self.meta.pages)
         self._buckets = self._read_buckets()
         self._seen_at_open = bytes(self._seen)
+        self.leftovers = self._find_leftovers()
+        """The names of the buckets that have any."""
+
+    def _find_leftovers(self) -> frozenset[bytes]:
+        names = {name for name in self._buckets if name.startswith(OWN_PREFIX)}
+        if any(key.startswith(OWN_PREFIX) for key in self._stored_keys(b"auth")):
+            names.add(b"auth")
+        is_from_etcd = bool(names) and b"consistent_index" in self._stored_keys(b"meta")  # kvorum leaves that out.
+        self.rewind()
+        return frozenset(names if is_from_etcd else ())
+
+    def _stored_keys(self, bucket: bytes) -> list[bytes]:
+        return [key for batch in self.stored_batches(bucket) for key in batch.keys]
 
     @property
     def size_bytes(self) -> int:
@@ -56,6 +76,11 @@ class BackupDatabase:
 
     @property
     def buckets(self) -> tuple[bytes, ...]:
+        return tuple(name for name in self._buckets if not (self.leftovers and name.startswith(OWN_PREFIX)))
+
+    @property
+    def stored_buckets(self) -> tuple[bytes, ...]:
+        """As `buckets`, with the leftovers."""
         return tuple(self._buckets)
 
     def rewind(self, on_read: Callable[[int], object] | None = None) -> None:
@@ -69,6 +94,15 @@ class BackupDatabase:
 
     def batches(self, bucket: bytes) -> Iterator[Batch]:
         """As `rows`, in batches."""
+        if bucket not in self.leftovers:
+            return self.stored_batches(bucket)
+        if bucket.startswith(OWN_PREFIX):
+            return iter(())
+        rows = chain.from_iterable(starmap(zip, self.stored_batches(bucket)))
+        return iter(in_batches(row for row in rows if not row[0].startswith(OWN_PREFIX)))
+
+    def stored_batches(self, bucket: bytes) -> Iterator[Batch]:
+        """As `batches`, with the leftovers."""
         last: list[bytes] = []  # the key before the batch, if any
         for batch in self._unchecked_batches(bucket):
             _check_order(bucket, last + batch.keys)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 import google_crc32c
@@ -28,7 +29,7 @@ class Summary(NamedTuple):
 
 def summarize(file: BackupDatabase) -> Summary:
     """Reads the whole file, which validates its pages. Raises CorruptFile."""
-    summary = _summarize(file)
+    summary = _summarize(file.stored_buckets, file.stored_batches, counts_bumps=True)
     unused = file.unused_pages()
     if unused:
         raise CorruptFile("\n".join(f"page {page}: unreachable unfreed" for page in unused))
@@ -37,24 +38,25 @@ def summarize(file: BackupDatabase) -> Summary:
 
 def summarize_keyspace(file: BackupDatabase, keyspace_id: int) -> Summary:
     """As for the keyspace's own snapshot, but the size is that of its rows. Raises CorruptFile."""
-    return _summarize(KeyspaceBuckets(file, keyspace_id))
+    keyspace = KeyspaceBuckets(file, keyspace_id)
+    return _summarize(keyspace.buckets, keyspace.batches, counts_bumps=False)
 
 
-def _summarize(file: BackupDatabase | KeyspaceBuckets) -> Summary:
+def _summarize(buckets: Iterable[bytes], batches: Callable[[bytes], Iterable[Batch]], *, counts_bumps: bool) -> Summary:
     size_bytes = 0
     checksum = google_crc32c.value(b"")
     live: set[bytes] = set()
     last = b""
     version = b""
-    for bucket in file.buckets:
+    for bucket in buckets:
         checksum = google_crc32c.extend(checksum, bucket)
-        for batch in file.batches(bucket):
+        for batch in batches(bucket):
             data = interleave(batch.keys, batch.values)
             checksum = google_crc32c.extend(checksum, data)
             size_bytes += len(data)
             if bucket == b"key":
                 last = batch.keys[-1]
-                _update_live_keys(live, batch, counts_bumps=isinstance(file, BackupDatabase))
+                _update_live_keys(live, batch, counts_bumps=counts_bumps)
             elif bucket == b"meta":
                 version = dict(zip(*batch, strict=True)).get(b"storageVersion", version)
     revision = int.from_bytes(last[:8], "big")

@@ -24,7 +24,6 @@ from kvorum.tools.backup.stores.objects import Objects
 from kvorum.tools.backup.stores.retries import RetryingStore
 from kvorum.tools.backup.stores.urls import open_store
 
-DEFAULT_KEYSPACE: Final = "-"
 MIN_RETENTION_MS: Final = 1000
 MIN_COMMIT_MS: Final = 100
 MAX_COMMIT_MS: Final = 3_600_000

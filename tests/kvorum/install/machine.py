@@ -46,6 +46,7 @@ class FakeMachine:
     first_unprivileged_port = 1024
     read_only = ()
     mounted = ()
+    full = ()
     findings = Findings()
     """The servers' checks need real files, so they have their own tests."""
 
@@ -98,6 +99,19 @@ class FakeMachine:
     def link_target(self, path):
         return self.links.get(path, "")
 
+    def real_path(self, path):
+        link = next((link for link in self.links if is_within(path, link)), None)
+        return path.replace(link, self.links[link], 1) if link else path
+
+    def free_bytes(self, path):
+        return 0 if self.mount_point(path) in self.full else 1 << 40
+
+    def is_owner(self, user, path):
+        return self.files[path].owner == user
+
+    def unit_name(self, name):
+        return name if name.endswith(".service") else f"{name}.service"
+
     def has_user(self, user):
         return user in self.users
 
@@ -111,6 +125,7 @@ class FakeMachine:
         return is_within(path, *self.read_only)
 
     def mount_point(self, path):
+        path = self.real_path(path)
         return max((each for each in ("/", *self.mounted) if is_within(path, each)), key=len)
 
     def unit(self, name):

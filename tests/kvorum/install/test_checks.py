@@ -50,8 +50,20 @@ def test_busy_port_is_accepted_only_if_the_running_server_has_it():
     with socket.create_server(("127.0.0.1", 0)) as server:
         flags = {"listen-addr": f"127.0.0.1:{server.getsockname()[1]}"}
         checks.check_server(GATEWAY, flags, {}, [os.getpid()])
-        with pytest.raises(CommandFailed, match="already in use"):
+        with pytest.raises(CommandFailed, match="already in use") as failure:
             checks.check_server(GATEWAY, flags, {}, [])
+    assert "--listen-addr" in failure.value.hint
+
+
+@pytest.mark.parametrize("busy", ["listen-client-urls", "listen-peer-urls", "listen-metrics-urls"])
+def test_busy_port_of_a_member_names_its_flag(busy):
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        ports = {"listen-client-urls": 0, "listen-peer-urls": 0, "listen-metrics-urls": 0}
+        ports[busy] = server.getsockname()[1]
+        values = {name: f"http://127.0.0.1:{port}" for name, port in ports.items()}
+        with pytest.raises(CommandFailed, match="already in use") as failure:
+            checks.check_member(member_file.parse(member_file.edit(b"", values)).config, {}, [])
+    assert f"--{busy}." in failure.value.hint
 
 
 @pytest.mark.slow

@@ -2,19 +2,21 @@
 
 import os
 import urllib.request
+from collections import defaultdict
+from types import SimpleNamespace
 
 import pytest
 
-from kvorum.install import etcd_survey, etcd_unit, member_file
+from kvorum.install import etcd_data, etcd_survey, etcd_unit, member_file
 from kvorum.install.interfaces import EtcdOptions
 from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start_etcd, start_etcd_cluster
-from tests.waiting import DEADLINE_S
+from tests.waiting import DEADLINE_S, wait_for
 
 
 def put_in_unit(monkeypatch, server):
     monkeypatch.setattr(etcd_unit, "unit_pids", lambda _unit: [os.getpid(), server.pid])
-    monkeypatch.setattr(etcd_unit, "unit_properties", lambda _unit, _names: {})
+    monkeypatch.setattr(etcd_unit, "unit_properties", lambda _unit, _names: defaultdict(str))
 
 
 def test_other_process_is_not_taken_for_etcd():
@@ -23,19 +25,19 @@ def test_other_process_is_not_taken_for_etcd():
 
 @pytest.mark.live
 @pytest.mark.full
-def test_v2_keys_and_a_data_directory_inside_etcds_are_obstacles(monkeypatch, tmp_path):
+def test_v2_keys_are_an_obstacle(monkeypatch, tmp_path):
     with start_etcd({"enable-v2": "true", "wal-dir": str(tmp_path / "wal")}) as server:
         put_in_unit(monkeypatch, server)
         given = {"data-dir": str(tmp_path / "kvorum")}
-        etcd, obstacles, _ = etcd_survey.survey(EtcdOptions(), given, {})
+        etcd, obstacles, *_ = etcd_survey.survey(EtcdOptions(), given, {})
         assert (obstacles, etcd.data_dir, etcd.wal_dir) == ([], str(server.data_dir), str(tmp_path / "wal"))
         assert etcd.member_ids == [etcd.member_id]
         assert member_file.parse(member_file.edit(b"", etcd.settings)).config.join
 
         request = urllib.request.Request(f"http://{server.address}/v2/keys/k", b"value=v", method="PUT")
         urllib.request.urlopen(request, timeout=DEADLINE_S).close()
-        inside, v2 = etcd_survey.survey(EtcdOptions(), {"data-dir": f"{server.data_dir}/new"}, {}).obstacles
-        assert "must be outside" in inside and "has v2 keys" in v2
+        (v2,) = etcd_survey.survey(EtcdOptions(), given, {}).obstacles
+        assert "has v2 keys" in v2
         assert not etcd_survey.survey(EtcdOptions(leaves_v2_behind=True), given, {}).obstacles
 
 
@@ -80,3 +82,44 @@ def test_last_etcd_needs_no_quorum_for_a_login(monkeypatch, tmp_path):
         monkeypatch.setattr(etcd_survey, "_handshake_error", lambda _url, _context: "")  # A member has its port.
         monkeypatch.setenv("ETCDCTL_USER", "root:secret")
         assert not etcd_survey.survey(EtcdOptions(), {"data-dir": str(tmp_path)}, {}).obstacles
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_etcd_is_killed_only_if_its_log_can_be_replayed(monkeypatch):
+    with start_etcd() as server:
+        put_in_unit(monkeypatch, server)
+        etcd = etcd_survey.survey(EtcdOptions(), {}, {}).etcd
+        assert len(etcd.version) == 3
+        late = etcd._replace(version=(3, 5, 21))
+        wait_for(lambda: etcd_data.survives_kill(late))
+        assert not etcd_data.survives_kill(etcd._replace(version=(3, 5, 1)))
+        for line in ("user add root:secret", "auth enable"):
+            assert ctl(server, line).status == 0
+        wait_for(lambda: etcd_data.survives_kill(late) == (etcd.version >= (3, 6)))
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_program_shows_the_keys_of_its_release():
+    with start_etcd() as server, etcd_survey._program_of(server.pid) as program:
+        assert program.has_key("quota-backend-bytes") and program.has_flag("client-cert-allowed-hostname")
+        assert not program.has_key("client-cert-allowed-hostname") and not program.has_flag("enable-console")
+
+
+@pytest.mark.parametrize(
+    ("exits_after_s", "may_kill", "is_killed"), [(1, True, False), (30, True, True), (30, False, False)]
+)
+def test_etcd_is_killed_after_its_grace_period(monkeypatch, exits_after_s, may_kill, is_killed):
+    commands = []
+    sleeps = []
+
+    def properties(_unit, _names=""):
+        state = "inactive" if sum(sleeps) >= exits_after_s else "deactivating"
+        return {"DropInPaths": "/fence", "ActiveState": state}
+
+    monkeypatch.setattr(etcd_unit, "unit_properties", properties)
+    monkeypatch.setattr(etcd_unit, "run", lambda *command: commands.append(command[1]))
+    monkeypatch.setattr(etcd_unit, "time", SimpleNamespace(monotonic=lambda: sum(sleeps), sleep=sleeps.append))
+    etcd_unit.stop("etcd.service", "/fence", may_kill=may_kill)
+    assert ("kill" in commands, commands[-1]) == (is_killed, "stop")

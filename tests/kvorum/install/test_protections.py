@@ -147,9 +147,9 @@ def test_only_settings_that_etcd_has_ignored_are_left_out(values, ignored):
 
 
 def test_origins_and_hosts_that_etcd_never_matched_are_left_out():
-    found = etcd_settings.translate(["--cors=https://a/,https://b", "--host-whitelist=a:1,b"], {}, "/", None)
+    found = etcd_settings.translate(["--cors=https://a/,https://b", "--host-whitelist=a:1,b"], {}, "/", None, None)
     assert (found.values["cors"], found.values["host-whitelist"], len(found.warnings)) == ("https://b", "b", 2)
-    assert etcd_settings.translate(["--host-whitelist=a:1"], {}, "/", None).obstacles
+    assert etcd_settings.translate(["--host-whitelist=a:1"], {}, "/", None, None).obstacles
 
 
 def awaited(machine, role):

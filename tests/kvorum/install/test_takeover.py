@@ -7,8 +7,8 @@ from kvorum.base.net import cluster_secret
 from kvorum.install import own_files, plan, renewal, steps, takeover
 from kvorum.install.command import read_flags
 from kvorum.install.configure import Request
-from kvorum.install.interfaces import Etcd, EtcdOptions, EtcdPeer, EtcdSurvey
-from kvorum.install.layout import GATEWAY, MEMBER, is_within
+from kvorum.install.interfaces import Etcd, EtcdOptions, EtcdPeer, EtcdSurvey, EtcdUnit, Findings
+from kvorum.install.layout import ETCD_DROP_IN, GATEWAY, MEMBER, is_within
 from tests.kvorum.install.machine import NOW_S, OLD, SECRET, FakeMachine, installed, visible
 
 SETTINGS = {
@@ -28,6 +28,8 @@ ETCD_PEER, WAITING, COMMITTED, UNKNOWN = EtcdPeer
 
 
 class EtcdMachine(FakeMachine):
+    etcd = ETCD
+    etcd_unit = EtcdUnit()
     obstacles = ()
     others = (WAITING, WAITING)
 
@@ -45,7 +47,7 @@ class EtcdMachine(FakeMachine):
 
     def survey_etcd(self, options, given, client):
         assert ETCD.unit in self.running
-        return EtcdSurvey(ETCD, self.obstacles)
+        return EtcdSurvey(self.etcd, self.obstacles, unit=self.etcd_unit)
 
     def query_others(self, config, cluster_id, withdraws):
         return dict(zip("bc", self.others, strict=True))
@@ -55,12 +57,12 @@ class EtcdMachine(FakeMachine):
             case steps.StopEtcd():
                 assert ETCD.fence in self.loaded
                 self.stop(ETCD.unit)
-            case steps.CopyEtcd():
+            case steps.CopyEtcd(etcd):
                 assert ETCD.unit not in self.running
-                self.put(f"{COPY}/summary", "", "kvorum")
-            case steps.Withdraw():
+                self.put(f"{etcd.member_dir}/etcd/summary", "", "kvorum")
+            case steps.Withdraw(etcd):
                 assert MEMBER.unit not in self.running
-                takeover.check_abort(self, ETCD, withdraws=True)
+                takeover.check_abort(self, etcd, withdraws=True)
             case steps.DeleteTree(path):
                 self.files = {name: file for name, file in self.files.items() if not is_within(name, path)}
             case steps.Remove(path) if path not in self.links:
@@ -71,7 +73,10 @@ class EtcdMachine(FakeMachine):
             case _:
                 super().apply(step)
         assert not self.etcd_can_start() or MEMBER.unit not in self.enabled | self.running.keys()
-        assert MEMBER.settings_file not in self.files or COPY in self.files or not self.etcd_can_start()
+        has_copy = (
+            f"{self.settings(MEMBER)['data-dir']}/etcd" in self.files if MEMBER.settings_file in self.files else True
+        )
+        assert has_copy or not self.etcd_can_start()
 
     def etcd_can_start(self):
         return ETCD.fence not in self.files or ETCD.unit in self.running
@@ -81,8 +86,8 @@ class EtcdMachine(FakeMachine):
         self.apply(steps.DeleteTree(COPY))
 
 
-def take_over(changes, given=None):
-    takeover.install(changes, Request(MEMBER, OLD, given or {}, enables=True, client=CLIENT), EtcdOptions())
+def take_over(changes, given=None, options=None):
+    takeover.install(changes, Request(MEMBER, OLD, given or {}, enables=True, client=CLIENT), options or EtcdOptions())
 
 
 def waiting():
@@ -249,3 +254,104 @@ def test_kvorumctl_does_not_verify_a_generated_certificate():
     machine.run(take_over, {"auto-tls": "true", "cert-file": "", "key-file": ""})
     assert "export ETCDCTL_INSECURE_SKIP_TLS_VERIFY=true" in machine.text(own_files.ROOT_ENV)
     assert "SKIP_TLS_VERIFY" not in waiting().text(own_files.ROOT_ENV)
+
+
+def on_disks(data_dir, wal_dir, mounted):
+    machine = EtcdMachine()
+    machine.mounted = mounted
+    machine.etcd = ETCD._replace(data_dir=data_dir, wal_dir=wal_dir or f"{data_dir}/member/wal")
+    for directory in (data_dir, machine.etcd.wal_dir):
+        machine.put(directory, None, "etcd")
+    return machine
+
+
+@pytest.mark.parametrize(
+    ("data_dir", "wal_dir", "mounted", "expected", "hidden"),
+    [
+        ("/var/lib/etcd", "", ["/var"], ("/var/lib/kvorum", None), []),
+        ("/srv/etcd", "/srv/wal", [], ("/var/lib/kvorum", None), []),
+        ("/var/lib/etcd", "", ["/var/lib/etcd"], ("/var/lib/etcd/kvorum", None), ["/var/lib/etcd"]),
+        ("/var/lib/etcd", "", ["/var/lib/etcd", "/var/lib/kvorum"], ("/var/lib/kvorum", None), []),
+        ("/ssd/etcd", "/ssd/wal", ["/ssd"], ("/ssd/kvorum", None), []),
+        ("/etcd", "", ["/etcd/member"], ("/etcd/member/kvorum", None), ["/etcd", "/etcd/member"]),
+        ("/ssd/etcd", "/nvme/wal", ["/ssd", "/nvme"], ("/ssd/kvorum", "/nvme/kvorum-wal"), []),
+        ("/var/lib/etcd", "/wal", ["/wal"], ("/var/lib/kvorum", "/wal/kvorum-wal"), ["/wal"]),
+        ("/ssd/etcd", "/var/lib/wal", ["/ssd"], ("/ssd/kvorum", "/var/lib/kvorum/wal"), []),
+    ],
+)
+def test_member_stays_on_etcds_disks(data_dir, wal_dir, mounted, expected, hidden):
+    machine = on_disks(data_dir, wal_dir, mounted)
+    notes = machine.run(take_over).notes
+    settings = machine.settings(MEMBER)
+    assert (settings["data-dir"], settings.get("wal-dir")) == expected
+    assert machine.files[data_dir].owner == "etcd"
+    lines = (machine.read(MEMBER.drop_in) or b"").decode().splitlines()
+    assert [line for line in lines if "Temporary" in line] == [f'TemporaryFileSystem="{path}:ro"' for path in hidden]
+    assert any("do not delete" in note for note in notes) == bool(hidden)
+    assert not visible(machine.plan(take_over))
+    assert not visible(machine.install(MEMBER, {}))
+    machine.run(takeover.abort)
+    assert machine.running.keys() == {ETCD.unit}
+
+
+def test_data_directory_may_be_named_through_a_link_into_etcds_directory():
+    machine = on_disks("/ssd", "", ["/ssd"])
+    machine.links["/var/lib/etcd"] = "/ssd"
+    given = {"data-dir": "/var/lib/etcd/new"}
+    machine.run(take_over, given)
+    assert 'BindPaths=-"/ssd/new"' in machine.text(MEMBER.drop_in)
+    assert not visible(machine.plan(take_over, given))
+
+
+@pytest.mark.parametrize(
+    ("given", "full", "error"),
+    [
+        ({"data-dir": "/ssd/etcd"}, [], "share a directory"),
+        ({"data-dir": "/ssd"}, [], "share a directory"),
+        ({"data-dir": "/ssd/etcd/member/new"}, [], "share a directory"),
+        ({"wal-dir": "/nvme/wal"}, [], "share a directory"),
+        ({}, ["/ssd"], "/ssd/kvorum needs .* --data-dir"),
+        ({}, ["/nvme"], "/nvme/kvorum-wal needs .* --wal-dir"),
+    ],
+)
+def test_directory_with_etcds_files_or_without_space_is_an_obstacle(given, full, error):
+    machine = on_disks("/ssd/etcd", "/nvme/wal", ["/ssd", "/nvme"])
+    machine.full = full
+    with pytest.raises(CommandFailed, match=error):
+        machine.plan(take_over, given)
+
+
+def test_units_directives_hold_from_the_first_start_until_an_abort():
+    machine = EtcdMachine()
+    machine.etcd_unit = EtcdUnit(["[Service]\nIPAddressDeny=any\nMemoryMax=2G\nExecStartPost=/bin/announce"])
+    with pytest.raises(CommandFailed, match="--drop-directives=ExecStartPost"):
+        machine.plan(take_over)
+    machine.run(take_over, {}, EtcdOptions(dropped_directives=["ExecStartPost"]))
+    assert b"IPAddressDeny=any" in machine.running[MEMBER.unit][1][ETCD_DROP_IN]
+    assert "memory-limit" not in machine.settings(MEMBER)
+    assert not visible(machine.plan(take_over))
+    machine.run(takeover.abort)
+    assert ETCD_DROP_IN not in machine.files
+
+
+@pytest.mark.parametrize("is_committed", [False, True])
+def test_second_etcd_of_a_machine_is_rejected(is_committed):
+    machine = waiting()
+    if is_committed:
+        machine.commit()
+    with pytest.raises(CommandFailed, match=r"not of etcd-events\.service") as failure:
+        machine.plan(take_over, {}, EtcdOptions("etcd-events"))
+    assert "keyspace import" in failure.value.hint
+    with pytest.raises(CommandFailed, match=r"not of etcd-events\.service"):
+        machine.plan(takeover.abort, "etcd-events")
+    machine.plan(take_over, {}, EtcdOptions("etcd"))
+
+
+def test_member_reads_copies_of_etcds_private_token_keys():
+    machine = EtcdMachine()
+    machine.put("/etc/etcd/jwt.key", "key", "root")
+    machine.findings = Findings(files={"/etc/etcd/jwt.key": "--auth-token"})
+    machine.run(take_over, {"auth-token": "jwt,priv-key=/etc/etcd/jwt.key,sign-method=RS256"})
+    copy = f"{own_files.DIRECTORY}/jwt-priv-key"
+    assert machine.settings(MEMBER)["auth-token"] == f"jwt,priv-key={copy},sign-method=RS256"
+    assert (machine.text(copy), machine.files[copy].owner) == ("key", "kvorum")

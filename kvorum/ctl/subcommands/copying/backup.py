@@ -26,7 +26,6 @@ from kvorum.base.escapes import escape
 from kvorum.base.times import format_time
 from kvorum.client.operator_api import FORGET_BACKUP
 from kvorum.ctl.admin.backups import (
-    DEFAULT_KEYSPACE,
     log_warnings,
     open_backup,
     open_objects,
@@ -35,6 +34,7 @@ from kvorum.ctl.admin.backups import (
     write_interruptibly,
 )
 from kvorum.ctl.context import EXIT_RESEED, WATCH_WINDOW_BYTES, OperatorContext, now_ms, operator_command, show_status
+from kvorum.ctl.flags import DEFAULT_KEYSPACE
 from kvorum.ctl.session import Session, argument_bytes, create_client
 from kvorum.ctl.settings import reject_keyspace, tls_of
 from kvorum.ctl.stderr import log

@@ -14,7 +14,8 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.protocol.ranges import FROM_KEY, end_of_prefix
 from kvorum.client import api
 from kvorum.client.operator_api import USAGE
-from kvorum.ctl.admin.backups import DEFAULT_KEYSPACE, log_warnings, open_backup, target_of
+from kvorum.ctl.admin.backups import log_warnings, open_backup, target_of
+from kvorum.ctl.flags import DEFAULT_KEYSPACE
 from kvorum.ctl.long_jobs import call
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.revert.plan import Past, other_history_error
