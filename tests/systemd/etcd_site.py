@@ -3,6 +3,8 @@
 import json
 from itertools import pairwise
 
+from loadtest.cutover.check import select
+from loadtest.generators.go_load import build
 from loadtest.harness.launcher import etcd_tool
 from tests.systemd.machines import HOME, at_once, eventually
 
@@ -45,6 +47,8 @@ def _config_file(flags):
     settings = {name: value for name, value in flags.items() if name.removeprefix("peer-") not in tls}
     for section, prefix in (("client", ""), ("peer", "peer-")):
         settings[f"{section}-transport-security"] = {name: flags[prefix + name] for name in tls}
+    if hostname := settings.pop("client-cert-allowed-hostname", None):  # etcd has no such key.
+        settings["client-transport-security"]["client-cert-allowed-hostname"] = hostname
     text = json.dumps(settings).replace('"true"', "true").replace('"3221225472"', "3221225472")
     return "User=etcd\nExecStart=/usr/local/bin/etcd --config-file /etc/etcd.yaml", "/etc/etcd.yaml", text
 
@@ -86,6 +90,8 @@ class EtcdSite:
             **tls,
             **{f"peer-{name}": value for name, value in tls.items()},
         }
+        member.run("useradd --system etcd")
+        flags |= self._prepare(index)
         service, path, settings = (_kubespray, _wrapper, _config_file)[index](flags)
         unit = f"[Service]\nType=notify\nNotifyAccess=all\nRestart=always\n{service}\n"
         consumer = "[Unit]\nRequires=etcd.service\n[Service]\nExecStart=sleep infinity\n"
@@ -95,11 +101,15 @@ class EtcdSite:
         member.run(f"cat > {path}", settings.encode())
         member.run("cat > /usr/local/bin/etcd; chmod +x /usr/local/bin/etcd", etcd_tool("etcd").read_bytes())
         self.client.copy("ca.pem {member,admin,root}*.pem", member)
-        member.run(f"""useradd --system etcd; install -d -o etcd -m 700 /var/lib/etcd {SSL}
+        member.run(f"""install -d -o etcd -m 700 /var/lib/etcd {SSL}
             install -o etcd -m 600 *.pem {SSL}; systemctl enable --now --no-block etcd consumer 2> /dev/null""")
 
+    def _prepare(self, index):
+        """Prepares a machine before etcd's first start, and returns further flags."""
+        return {}
+
     def remove(self):
-        self.client.run("systemctl stop writer watcher")
+        self.client.run("systemctl stop writer watcher || true")
         for member in self.members:
             member.run(f"systemctl disable --now consumer etcd 2>&1; rm -rf {ETCD_FILES}; userdel etcd")
 
@@ -147,3 +157,81 @@ class EtcdSite:
         eventually(check_events)
         self.client.run(": > written")
         return max(float(after[1]) - float(before[1]) for before, after in pairwise(written))
+
+
+DIRECTIVES = """[Service]
+IPAddressDeny=any
+IPAddressAllow=localhost {hosts}
+Nice=1
+IOSchedulingClass=best-effort
+IOSchedulingPriority=2
+OOMScoreAdjust=100
+"""
+
+
+class HardenedSite(EtcdSite):
+    """It has authentication, an IP filter and priorities. The disks are file systems in memory.
+
+    The first etcd's directory is a mount point. The second's is a link to one disk, and its WAL is on another.
+    """
+
+    DISKS = (("/var/lib/etcd",), ("/srv/etcd-data", "/srv/etcd-wal"), ())
+
+    def deploy(self):
+        super().deploy()
+        self.client.run(f"{ISSUE}; issue stranger {self.hosts}")
+        for line in (
+            *(f"user add {name} --no-password" for name in ("root", "admin", "app")),
+            *(f"role add {name}" for name in ("root", "app")),
+            "role grant-permission app readwrite '' --prefix",
+            *(f"user grant-role {pair}" for pair in ("root root", "admin root", "app app")),
+            "auth enable",
+        ):
+            self.etcdctl(line)
+
+    def _prepare(self, index):
+        member = self.members[index]
+        directives = DIRECTIVES.format(hosts=" ".join(map(str, (*self.members, self.client))))
+        member.run("cd /etc/systemd/system; mkdir etcd.service.d; cat > etcd.service.d/own.conf", directives.encode())
+        member.run(
+            "cd /etc/systemd/system; mkdir consumer.service.d; cat > consumer.service.d/order.conf",
+            b"[Unit]\nAfter=etcd.service\n",
+        )
+        for disk in self.DISKS[index]:
+            member.run(f"mkdir {disk}; mount -t tmpfs -o mode=755 disk {disk}; chown etcd {disk}")
+        if index == 1:
+            member.run("install -d -o etcd -m 700 /srv/etcd-data/etcd; ln -s /srv/etcd-data/etcd /var/lib/etcd")
+            return {"wal-dir": "/srv/etcd-wal/wal"}
+        return {"client-cert-allowed-hostname": "nobody.example"} if index == 2 else {}
+
+    def remove(self):
+        self.client.run("systemctl stop journal || true")
+        for member, disks in zip(self.members, self.DISKS, strict=True):
+            member.run("systemctl stop etcd 'kvorum*'")
+            for disk in disks:
+                member.run(f"umount {disk}; rmdir {disk}")
+        super().remove()
+
+    def start_journal(self):
+        """Starts one long-lived Go client that lists all members, with a watch, a lease and five writes a second."""
+        self.client.run("cat > journal; chmod +x journal", build("journal").read_bytes())
+        flags = f"-endpoints={self.urls(2379)} {APP} -name=a -rival=b -ttl=300 -prefix=journal/"
+        script = f"(echo connect 0; echo run 0; sleep infinity) | ./journal {flags}"
+        self.client.run(f"systemd-run --quiet --collect --unit=journal --working-directory={HOME} sh -c '{script}'")
+        eventually(lambda: self.client.run("grep -q acknowledged journal.jsonl"))
+
+    def journal(self):
+        return list(map(json.loads, self.client.output("cat journal.jsonl").split(b"\n")[:-1]))
+
+    def await_writes(self, count):
+        """Returns the length of the journal once that many more writes have been acknowledged and watched."""
+        start = len(self.journal())
+
+        def length():
+            journal = self.journal()
+            written = {record["key"] for record in select(journal[start:], "acknowledged")}
+            watched = {row[0] for record in select(journal, "events") for row in record["rows"]}
+            assert len(written & watched) >= count, journal[-5:]
+            return len(journal)
+
+        return eventually(length)

@@ -3,15 +3,19 @@
 KVORUM_REFERENCE may name a directory with another etcd and etcdctl than those of the test environment.
 """
 
+import json
 import os
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from loadtest.cutover.check import select
+from loadtest.harness.launcher import etcd_tool
 from tests.systemd.deployment import Deployment, version_of
-from tests.systemd.etcd_site import APP, ISSUE, SSL, EtcdSite
+from tests.systemd.etcd_site import APP, ISSUE, SSL, EtcdSite, HardenedSite
 from tests.systemd.machines import at_once, bare_machines, eventually
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -31,7 +35,7 @@ def site(request):
         deployment = Deployment(machines)
         deployment.machines = machines[:4]
         deployment.unpack(ARCHIVE, version_of(ARCHIVE))
-        site = EtcdSite(machines[:3], machines[3])
+        site = getattr(request.cls, "SITE", EtcdSite)(machines[:3], machines[3])
         site.deploy()
         yield site
         if not request.session.testsfailed:
@@ -50,7 +54,7 @@ def fails(machine, command):
 
 
 def assert_fenced(member):
-    member.run("systemctl restart etcd; systemctl restart consumer")
+    member.run("systemctl restart --no-block etcd; systemctl restart consumer")  # etcd's job waits for the member.
     assert (member.show("etcd", "MainPID"), member.show("consumer", "ActiveState")) == ("0", "active")
 
 
@@ -133,6 +137,116 @@ class TestReplacement:
         served = f"openssl s_client -connect {first}:2379 < /dev/null 2> /dev/null | openssl x509 -noout -serial"
         eventually(lambda: site.client.run(f"{served} | grep -x {serial}"), 30)
         site.check_clients()
+
+
+class TestOneCaWithAuthentication:
+    """An operator's trial, with nothing but etcd's own certificates: replace, lose a disk, restore, and go back."""
+
+    SITE = HardenedSite
+    DIRECTORIES = (
+        ("/var/lib/etcd/kvorum",),
+        ("/srv/etcd-data/kvorum", "/srv/etcd-wal/kvorum-wal"),
+        ("/var/lib/kvorum",),
+    )
+
+    def test_dry_run_reports_what_cannot_be_kept(self, site):
+        first, _, third = site.members
+        site.fill(f"{RELEASE}/python/bin/python3 -I", 5)
+        site.client.copy("stranger*.pem", first)
+        stranger = f"{INSTALL} member --from-etcd --cert=stranger.pem --key=stranger-key.pem --dry-run"
+        assert "names none of its users" in fails(first, stranger)
+        hook = "/etc/systemd/system/etcd.service.d/hook.conf"
+        first.run(f"cat > {hook}; systemctl daemon-reload", b"[Service]\nExecStartPost=/bin/true\n")
+        assert "--drop-directives=ExecStartPost" in fails(first, f"{FROM_ETCD} --dry-run")
+        succeeds(first, f"{FROM_ETCD} --dry-run --drop-directives=ExecStartPost")
+        first.run(f"rm {hook}; systemctl daemon-reload")
+        assert "because etcd ignores it" in succeeds(third, f"{FROM_ETCD} --dry-run")
+
+    def test_members_keep_etcds_disks_filter_priorities_and_order(self, site):
+        first = site.members[0]
+        site.start_clients(site.urls(2379))
+        site.start_journal()
+        at_once(lambda member: succeeds(member, FROM_ETCD), site.members)
+        succeeds(first, f"{CTL} cluster init --from-etcd")
+        print(f"Writes paused for {site.check_clients():.1f} s")
+        site.await_writes(5)
+        for member, directories in zip(site.members, self.DIRECTORIES, strict=True):
+            member.run(f"test -e {directories[0]}/member/identity; find {directories[-1]} -name '*.wal' | grep .")
+            for name in ("IPAddressDeny", "IPAddressAllow", "Nice", "IOSchedulingClass", "OOMScoreAdjust"):
+                assert sorted(member.show("kvorum", name).split()) == sorted(member.show("etcd", name).split()) != []
+            assert member.run(f"cat /proc/{member.show('kvorum', 'MainPID')}/oom_score_adj") == "100"
+            assert "kvorum.service" in member.show("consumer", "After").split()
+            assert member.run("stat -L -c '%U %a' /var/lib/etcd") == "etcd 700"
+        assert "Nothing had to change" in succeeds(first, FROM_ETCD)
+        assert "keyspace import" in fails(first, f"{FROM_ETCD} --etcd-unit=etcd-events")
+        assert "share a CA" in succeeds(first, f"{CTL} cluster status")
+
+    def test_dead_disk_costs_no_write_after_its_detection_and_two_commands_repair_it(self, site):
+        victim, other, _ = site.members
+        victim.run("""systemctl kill --signal=KILL kvorum; systemctl stop kvorum
+            umount /var/lib/etcd; mount -t tmpfs -o mode=755 new /var/lib/etcd; systemctl start --no-block kvorum""")
+        eventually(lambda: victim.run("systemctl show --property=StatusText kvorum | grep 'member add'"))
+        detected = site.await_writes(30)  # The calls that were in flight have ended by then.
+        for number in range(40):
+            site.etcdctl(f"put during/{number} x --command-timeout=30s --dial-timeout=30s")
+        status = fails(other, f"{CTL} cluster status")
+        commands = dict.fromkeys(re.findall(r"kvorumctl (member (?:remove|add) [^`\n]+)", status))
+        assert len(commands) == 2, status
+        for command in commands:
+            succeeds(other, f"{CTL} {command}")
+        eventually(lambda: victim.run(f"systemctl is-active kvorum; {CTL} cluster status"))
+        site.await_writes(30)
+        journal = site.journal()[detected:]
+        print(f"{len(select(journal, 'acknowledged'))} writes were acknowledged after the detection")
+        assert not [record for record in journal if record["kind"] in ("failed", "watch failed", "lock lost")]
+        victim.run("test -e /var/lib/etcd/kvorum/member/identity")
+        site.check_clients()
+
+    def test_roots_environment_restores_a_backup(self, site):
+        first = site.members[0]
+        site.client.run("systemctl stop journal writer watcher")
+        succeeds(first, f"{CTL} keyspace create tenant")
+        site.etcdctl("put state saved")
+        succeeds(first, f"{CTL} snapshot save backup.db")
+        site.etcdctl("put state later")
+        at_once(lambda member: member.run("systemctl stop kvorum"), site.members)
+        for member, (data_dir, *wal_dir) in zip(site.members, self.DIRECTORIES, strict=True):
+            wal_files = " ".join(f"{directory}/*" for directory in wal_dir)
+            member.run(f"mv {data_dir}/member {data_dir}/member.old; rm -rf {wal_files}")
+        at_once(lambda member: member.run("systemctl start --no-block kvorum"), site.members)
+        succeeds(first, f"{CTL} cluster init --from=backup.db --yes")
+        eventually(lambda: first.run(f"{CTL} cluster status"))
+        assert site.etcdctl("get state --print-value-only") == "saved"
+
+    def test_etcd_gets_the_default_keyspace_back_and_nothing_else(self, site):
+        first = site.members[0]
+        revision = json.loads(site.etcdctl("put state last -w json"))["header"]["revision"]
+        assert "leaves out named keyspaces (tenant)" in succeeds(first, f"{CTL} snapshot save --keyspace=- back.db")
+        for member in site.members[1:]:
+            first.copy("back.db", member)
+        at_once(lambda member: succeeds(member, "kvorum uninstall member --skip-lock"), site.members)
+        first.run("chown etcd /var/lib/etcd")  # Its disk is new.
+        cluster = ",".join(f"etcd{index}=https://{member}:2380" for index, member in enumerate(site.members))
+        for index, member in enumerate(site.members):
+            member.run(
+                "cat > /usr/local/bin/etcdutl; chmod +x /usr/local/bin/etcdutl", etcd_tool("etcdutl").read_bytes()
+            )
+            member.run(f"""file=$PWD/back.db; cd /var/lib/etcd
+                etcdutl snapshot restore $file --name etcd{index} --data-dir restored --initial-cluster {cluster} \\
+                    --initial-advertise-peer-urls https://{member}:2380 2>&1
+                chown -R --reference=. restored
+                [ ! -e member ] || mv member member.old
+                mv restored/member . && rmdir restored""")
+        site.members[1].run("cd /srv/etcd-wal; mv wal wal.old; mv /var/lib/etcd/member/wal .")
+        for member in site.members:
+            member.run("""rm /etc/systemd/system/etcd.service.d/zz-kvorum.conf
+                systemctl daemon-reload; systemctl start --no-block etcd""")
+        for member in site.members:
+            reply = eventually(lambda member=member: site.etcdctl("get state -w json", f"https://{member}:2379"))
+            assert json.loads(reply)["kvs"][0]["mod_revision"] == revision
+            member.run("systemctl is-active etcd; if grep -q kvorum/ /var/lib/etcd/member/snap/db; then exit 1; fi")
+        assert "permission denied" in fails(site.client, f"./etcdctl {APP} --endpoints={site.urls(2379)} user list")
+        site.etcdctl("put state again")
 
 
 class TestLiveMigration:
