@@ -51,16 +51,18 @@ class Manifest(_message.Message):
     def __init__(self, format: _Optional[int] = ..., backup_id: _Optional[int] = ..., writer: _Optional[int] = ..., nonce: _Optional[int] = ..., index: _Optional[str] = ..., heads: _Optional[_Mapping[int, Head]] = ..., current_ms: _Optional[int] = ..., lagging_ms: _Optional[_Mapping[int, int]] = ..., next_position: _Optional[int] = ..., changes_bytes: _Optional[int] = ..., clock_ms: _Optional[int] = ..., settings: _Optional[_Union[WriterSettings, _Mapping[str, object]]] = ...) -> None: ...
 
 class WriterSettings(_message.Message):
-    __slots__ = ("name", "retention_ms", "commit_ms", "key_id")
+    __slots__ = ("name", "retention_ms", "commit_ms", "key_id", "verify_ms")
     NAME_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MS_FIELD_NUMBER: _ClassVar[int]
     COMMIT_MS_FIELD_NUMBER: _ClassVar[int]
     KEY_ID_FIELD_NUMBER: _ClassVar[int]
+    VERIFY_MS_FIELD_NUMBER: _ClassVar[int]
     name: str
     retention_ms: int
     commit_ms: int
     key_id: bytes
-    def __init__(self, name: _Optional[str] = ..., retention_ms: _Optional[int] = ..., commit_ms: _Optional[int] = ..., key_id: _Optional[bytes] = ...) -> None: ...
+    verify_ms: int
+    def __init__(self, name: _Optional[str] = ..., retention_ms: _Optional[int] = ..., commit_ms: _Optional[int] = ..., key_id: _Optional[bytes] = ..., verify_ms: _Optional[int] = ...) -> None: ...
 
 class Receipt(_message.Message):
     __slots__ = ("backup_id", "sequence")
@@ -71,7 +73,7 @@ class Receipt(_message.Message):
     def __init__(self, backup_id: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class Index(_message.Message):
-    __slots__ = ("backup_id", "timelines", "bases", "runs", "cluster_ids", "last_timeline", "last_base", "expired_ms", "eras", "doubt", "steady_since_ms", "tombstones")
+    __slots__ = ("backup_id", "timelines", "bases", "runs", "cluster_ids", "last_timeline", "last_base", "expired_ms", "eras", "doubt", "steady_since_ms", "tombstones", "verification")
     BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     TIMELINES_FIELD_NUMBER: _ClassVar[int]
     BASES_FIELD_NUMBER: _ClassVar[int]
@@ -84,6 +86,7 @@ class Index(_message.Message):
     DOUBT_FIELD_NUMBER: _ClassVar[int]
     STEADY_SINCE_MS_FIELD_NUMBER: _ClassVar[int]
     TOMBSTONES_FIELD_NUMBER: _ClassVar[int]
+    VERIFICATION_FIELD_NUMBER: _ClassVar[int]
     backup_id: int
     timelines: _containers.RepeatedCompositeFieldContainer[Timeline]
     bases: _containers.RepeatedCompositeFieldContainer[Base]
@@ -96,7 +99,18 @@ class Index(_message.Message):
     doubt: Doubt
     steady_since_ms: int
     tombstones: _containers.RepeatedCompositeFieldContainer[_operator_pb2.CatalogEntry]
-    def __init__(self, backup_id: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping[str, object]]]] = ..., bases: _Optional[_Iterable[_Union[Base, _Mapping[str, object]]]] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping[str, object]]]] = ..., cluster_ids: _Optional[_Iterable[int]] = ..., last_timeline: _Optional[int] = ..., last_base: _Optional[int] = ..., expired_ms: _Optional[int] = ..., eras: _Optional[_Iterable[_Union[Era, _Mapping[str, object]]]] = ..., doubt: _Optional[_Union[Doubt, _Mapping[str, object]]] = ..., steady_since_ms: _Optional[int] = ..., tombstones: _Optional[_Iterable[_Union[_operator_pb2.CatalogEntry, _Mapping[str, object]]]] = ...) -> None: ...
+    verification: Verification
+    def __init__(self, backup_id: _Optional[int] = ..., timelines: _Optional[_Iterable[_Union[Timeline, _Mapping[str, object]]]] = ..., bases: _Optional[_Iterable[_Union[Base, _Mapping[str, object]]]] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping[str, object]]]] = ..., cluster_ids: _Optional[_Iterable[int]] = ..., last_timeline: _Optional[int] = ..., last_base: _Optional[int] = ..., expired_ms: _Optional[int] = ..., eras: _Optional[_Iterable[_Union[Era, _Mapping[str, object]]]] = ..., doubt: _Optional[_Union[Doubt, _Mapping[str, object]]] = ..., steady_since_ms: _Optional[int] = ..., tombstones: _Optional[_Iterable[_Union[_operator_pb2.CatalogEntry, _Mapping[str, object]]]] = ..., verification: _Optional[_Union[Verification, _Mapping[str, object]]] = ...) -> None: ...
+
+class Verification(_message.Message):
+    __slots__ = ("due_ms", "passed_unix_ms", "is_damaged")
+    DUE_MS_FIELD_NUMBER: _ClassVar[int]
+    PASSED_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    due_ms: int
+    passed_unix_ms: int
+    is_damaged: bool
+    def __init__(self, due_ms: _Optional[int] = ..., passed_unix_ms: _Optional[int] = ..., is_damaged: _Optional[bool] = ...) -> None: ...
 
 class Era(_message.Message):
     __slots__ = ("start_ms", "offset_ms", "is_step")
@@ -270,7 +284,14 @@ class Mark(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., ms: _Optional[int] = ...) -> None: ...
 
 class Observation(_message.Message):
-    __slots__ = ("revision", "ms", "compact_revision", "raft_term", "entry", "users", "granted", "revoked", "all_leases", "keyspaces_created", "cluster_settings", "released")
+    __slots__ = ("revision", "ms", "compact_revision", "raft_term", "entry", "users", "granted", "revoked", "all_leases", "keyspaces_created", "cluster_settings", "released", "member_settings")
+    class MemberSettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     REVISION_FIELD_NUMBER: _ClassVar[int]
     MS_FIELD_NUMBER: _ClassVar[int]
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -283,6 +304,7 @@ class Observation(_message.Message):
     KEYSPACES_CREATED_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     RELEASED_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     revision: int
     ms: int
     compact_revision: int
@@ -295,7 +317,8 @@ class Observation(_message.Message):
     keyspaces_created: int
     cluster_settings: _operator_pb2.ClusterSettings
     released: _operator_pb2.ReleasedNames
-    def __init__(self, revision: _Optional[int] = ..., ms: _Optional[int] = ..., compact_revision: _Optional[int] = ..., raft_term: _Optional[int] = ..., entry: _Optional[_Union[_operator_pb2.CatalogEntry, _Mapping[str, object]]] = ..., users: _Optional[_Union[_operator_pb2.Users, _Mapping[str, object]]] = ..., granted: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., revoked: _Optional[_Iterable[int]] = ..., all_leases: _Optional[bool] = ..., keyspaces_created: _Optional[int] = ..., cluster_settings: _Optional[_Union[_operator_pb2.ClusterSettings, _Mapping[str, object]]] = ..., released: _Optional[_Union[_operator_pb2.ReleasedNames, _Mapping[str, object]]] = ...) -> None: ...
+    member_settings: _containers.ScalarMap[str, str]
+    def __init__(self, revision: _Optional[int] = ..., ms: _Optional[int] = ..., compact_revision: _Optional[int] = ..., raft_term: _Optional[int] = ..., entry: _Optional[_Union[_operator_pb2.CatalogEntry, _Mapping[str, object]]] = ..., users: _Optional[_Union[_operator_pb2.Users, _Mapping[str, object]]] = ..., granted: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., revoked: _Optional[_Iterable[int]] = ..., all_leases: _Optional[bool] = ..., keyspaces_created: _Optional[int] = ..., cluster_settings: _Optional[_Union[_operator_pb2.ClusterSettings, _Mapping[str, object]]] = ..., released: _Optional[_Union[_operator_pb2.ReleasedNames, _Mapping[str, object]]] = ..., member_settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Hash(_message.Message):
     __slots__ = ("revision", "compact_revision", "hash")

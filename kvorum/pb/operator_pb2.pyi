@@ -254,14 +254,36 @@ class ShareResponse(_message.Message):
     def __init__(self, workers: _Optional[int] = ..., shares: _Optional[_Iterable[_Union[RateShare, _Mapping[str, object]]]] = ..., rejected_calls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReportBackupRequest(_message.Message):
-    __slots__ = ("age_ms", "is_unconfirmed", "certificate_expires_s")
+    __slots__ = ("age_ms", "is_unconfirmed", "certificate_expires_s", "verification")
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     IS_UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_EXPIRES_S_FIELD_NUMBER: _ClassVar[int]
+    VERIFICATION_FIELD_NUMBER: _ClassVar[int]
     age_ms: int
     is_unconfirmed: bool
     certificate_expires_s: int
-    def __init__(self, age_ms: _Optional[int] = ..., is_unconfirmed: _Optional[bool] = ..., certificate_expires_s: _Optional[int] = ...) -> None: ...
+    verification: BackupVerification
+    def __init__(self, age_ms: _Optional[int] = ..., is_unconfirmed: _Optional[bool] = ..., certificate_expires_s: _Optional[int] = ..., verification: _Optional[_Union[BackupVerification, _Mapping[str, object]]] = ...) -> None: ...
+
+class BackupVerification(_message.Message):
+    __slots__ = ("passed_age_ms", "is_damaged", "obstacle", "is_overdue")
+    class Obstacle(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NONE: _ClassVar[BackupVerification.Obstacle]
+        NO_SPACE: _ClassVar[BackupVerification.Obstacle]
+        ERROR: _ClassVar[BackupVerification.Obstacle]
+    NONE: BackupVerification.Obstacle
+    NO_SPACE: BackupVerification.Obstacle
+    ERROR: BackupVerification.Obstacle
+    PASSED_AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_DAMAGED_FIELD_NUMBER: _ClassVar[int]
+    OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    IS_OVERDUE_FIELD_NUMBER: _ClassVar[int]
+    passed_age_ms: int
+    is_damaged: bool
+    obstacle: BackupVerification.Obstacle
+    is_overdue: bool
+    def __init__(self, passed_age_ms: _Optional[int] = ..., is_damaged: _Optional[bool] = ..., obstacle: _Optional[_Union[BackupVerification.Obstacle, str]] = ..., is_overdue: _Optional[bool] = ...) -> None: ...
 
 class ReportBackupResponse(_message.Message):
     __slots__ = ("begins_expectation",)
@@ -424,7 +446,14 @@ class DescribeRequest(_message.Message):
     def __init__(self, leases: _Optional[bool] = ..., users: _Optional[bool] = ..., v2: _Optional[bool] = ..., immediate: _Optional[bool] = ..., lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Description(_message.Message):
-    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2", "busy_seconds", "parked_requests", "queued_writes", "origin", "cluster_settings", "released_version", "members_enabling_auth")
+    __slots__ = ("header", "entry", "compact_revision", "users", "leases", "used_bytes", "quota_bytes", "max_request_bytes", "keys", "lease_count", "leased_keys", "alarms", "writes", "reads", "v2", "busy_seconds", "parked_requests", "queued_writes", "origin", "cluster_settings", "released_version", "members_enabling_auth", "member_settings")
+    class MemberSettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     HEADER_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     COMPACT_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -447,6 +476,7 @@ class Description(_message.Message):
     CLUSTER_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     RELEASED_VERSION_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_ENABLING_AUTH_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     entry: CatalogEntry
     compact_revision: int
@@ -469,7 +499,23 @@ class Description(_message.Message):
     cluster_settings: ClusterSettings
     released_version: int
     members_enabling_auth: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ..., busy_seconds: _Optional[float] = ..., parked_requests: _Optional[int] = ..., queued_writes: _Optional[int] = ..., origin: _Optional[_Union[Origin, _Mapping[str, object]]] = ..., cluster_settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., released_version: _Optional[int] = ..., members_enabling_auth: _Optional[_Iterable[str]] = ...) -> None: ...
+    member_settings: _containers.ScalarMap[str, str]
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., entry: _Optional[_Union[CatalogEntry, _Mapping[str, object]]] = ..., compact_revision: _Optional[int] = ..., users: _Optional[_Union[Users, _Mapping[str, object]]] = ..., leases: _Optional[_Iterable[_Union[_rpc_pb2.LeaseGrantRequest, _Mapping[str, object]]]] = ..., used_bytes: _Optional[int] = ..., quota_bytes: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., keys: _Optional[int] = ..., lease_count: _Optional[int] = ..., leased_keys: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping[str, object]]]] = ..., writes: _Optional[int] = ..., reads: _Optional[int] = ..., v2: _Optional[_Union[V2Summary, _Mapping[str, object]]] = ..., busy_seconds: _Optional[float] = ..., parked_requests: _Optional[int] = ..., queued_writes: _Optional[int] = ..., origin: _Optional[_Union[Origin, _Mapping[str, object]]] = ..., cluster_settings: _Optional[_Union[ClusterSettings, _Mapping[str, object]]] = ..., released_version: _Optional[int] = ..., members_enabling_auth: _Optional[_Iterable[str]] = ..., member_settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
+
+class SourceRecord(_message.Message):
+    __slots__ = ("expects_backup", "member_settings")
+    class MemberSettingsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    EXPECTS_BACKUP_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    expects_backup: bool
+    member_settings: _containers.ScalarMap[str, str]
+    def __init__(self, expects_backup: _Optional[bool] = ..., member_settings: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class Origin(_message.Message):
     __slots__ = ("id", "ancestors", "began_empty", "bumps", "restore", "due_raise")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from kvorum.base.telemetry.log import Logger
 from kvorum.node.apply.host.host import Host
 from kvorum.node.apply.keyspaces.feeds import KeyspaceFeeds
@@ -32,11 +34,13 @@ from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.message import HeaderFields
 from kvorum.node.apply.outbox import Outbox
 from kvorum.node.apply.reads.dispatch import ReadDispatcher
-from kvorum.node.apply.snapshots.backups import Backups
+from kvorum.node.apply.snapshots.backups import Backups, export_in_subprocess
 from kvorum.node.apply.snapshots.checkpoint import Checkpoints
+from kvorum.node.apply.snapshots.thread_export import ThreadExport
 from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.apply.writes.flusher import Flusher
 from kvorum.node.cluster_settings import effective_quota, effective_retention
+from kvorum.node.compared_settings import compared_settings
 from kvorum.node.config import AutoCompaction as Retention
 from kvorum.node.flags.gates import COMPACT_HASH_CHECK, LEASE_CHECKPOINT, STOP_ON_DEFRAGMENT
 from kvorum.node.links.frames import (
@@ -110,6 +114,7 @@ class ApplyComponents:
             free_bytes=host.free_bytes,
             quota_bytes=lambda: max(0, effective_quota(config, machine.cluster.settings)),
             on_defragment=self._on_defragment,
+            member_settings=compared_settings(config),
             must_delay_defragment=lambda: self.space.must_delay_defragment(),
         )
         self.feeds = KeyspaceFeeds(machine.keyspaces, self.links, host.now)
@@ -144,6 +149,8 @@ class ApplyComponents:
             now=host.now,
             free_bytes=host.free_bytes,
             on_duration=self.metrics.snapshot_s.observe,
+            start_export=partial(export_in_subprocess, member_settings=compared_settings(config)),
+            start_thread_export=partial(ThreadExport, member_settings=compared_settings(config)),
             on_corruption=self.health.on_read_error,
             keyspace_size=lambda keyspace_id: named[keyspace_id].used_bytes if keyspace_id in named else None,
         )

@@ -152,8 +152,8 @@ CLUSTERING: Final = (
         "restore-allowed-cn",
         S,
         "",
-        "With --join, the common name of a client certificate that may run `kvorumctl cluster init --from`, as root's "
-        "may. The installer sets it to that of its --cert (kvorum only).",
+        "With --join, the common name of a client certificate that may run `kvorumctl cluster init --from=SOURCE`, as "
+        "root's may. The installer sets it to that of its --cert (kvorum only).",
     ),
     Flag(
         "initial-advertise-peer-urls",

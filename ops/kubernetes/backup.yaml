@@ -36,6 +36,7 @@ spec:
             - follow
             - --to=$(BACKUP_URL)
             - --retention=7d
+            - --verify-interval=24h
             - --encryption-key-file=/keys/keys
             - --listen-metrics=0.0.0.0:2383
           envFrom:

@@ -273,6 +273,21 @@ groups:
           summary: '{{ $labels.cluster }}: the backup cannot prove that its source is the same cluster, and prunes nothing'
           description: If the cluster has its data, restart `kvorumctl backup follow` with `--confirm-source`.
 
+      - alert: KvorumBackupDamaged
+        expr: max by (cluster) (kvorum_backup_damaged{job="kvorum-backup"}) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the verification of the backup has found damage'
+          description: The backup takes a new base. Its log names the damage, and `kvorumctl backup verify` lists all.
+
+      - alert: KvorumBackupVerificationOverdue
+        expr: max by (cluster) (kvorum_backup_verification_overdue{job="kvorum-backup"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.cluster }}: the verification of the backup is overdue'
+          description: The log of `kvorumctl backup follow` has the cause, such as a lack of space in its TMPDIR.
+
       - alert: KvorumBackupStoreFull
         expr: max by (cluster) (kvorum_backup_store_full{job="kvorum-backup"}) == 1
         for: 5m

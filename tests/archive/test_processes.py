@@ -96,3 +96,9 @@ def test_proxy_starts_workers_and_creates_its_certificate(root, host, member, tm
             wait_for(lambda: Proxy.ready_message in log.read_text())
             client = [root / "bin/kvorumctl", f"--endpoints=https://{unstarted.address}", *TIMEOUTS]
             assert run([*client, "--insecure-skip-tls-verify", "put", "key", "value"], **host).stdout == "OK\n"
+
+
+def test_backup_verifies_itself_in_a_process(root, host, member, tmp_path):
+    command = [*kvorumctl(root, member), "backup", "follow", f"--to={tmp_path}/backup", "--verify-interval=24h"]
+    with running(command, host, log := tmp_path / "log"):
+        wait_for(lambda: "Verified the newest base" in log.read_text())

@@ -478,7 +478,8 @@ def test_leader_and_summary_derive_from_responding_members(page, members, leader
     rows = page.get_by_role("row").filter(has=page.locator(".state.lead")).get_by_role("rowheader")
     assert [name.split()[0] for name in rows.all_inner_texts()] == leader
     assert headline in " ".join(page.locator(".notice").all_inner_texts())
-    assert page.locator(".alarm strong").all_inner_texts() == [f"{problem}." for problem in problems]
+    findings = page.locator(".alarm strong").filter(has_not_text="no continuous backup")
+    assert findings.all_inner_texts() == [f"{problem}." for problem in problems]
 
 
 @pytest.mark.full
@@ -487,7 +488,8 @@ def test_alarm_in_the_summary_can_be_disarmed(page):
         api(AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=2**64 - 3, alarm=NOSPACE))
         page.goto(f"http://{server.address}/console/#/cluster")
         page.get_by_role("button", name="Disarm").click()
-        page.get_by_text("All is well.").wait_for()
+        page.get_by_role("button", name="Disarm").wait_for(state="detached")
+        page.get_by_text("Can lose a member: no; it has only one voter").wait_for()
         assert not api(AlarmRequest()).alarms
         page.goto("about:blank")
 
@@ -496,18 +498,18 @@ def test_alarm_in_the_summary_can_be_disarmed(page):
 @pytest.mark.parametrize(
     ("reports", "text", "is_alarm"),
     [
-        ([None, None], "No continuous backup has reported", False),
-        ([(None, 2), None], "Nothing is restorable until", False),
-        ([(900, 899), (3, 2)], "The newest restorable moment is 3 s old.", False),
-        ([(30, 29), (600, 2)], "The newest restorable moment is 10 min old.", True),
-        ([(7201, 7200), None], "the backup last reported 2 h ago.", True),
-        ([(None, 300), None], "the backup last reported 5 min ago.", True),
+        ([None, None, None], "Can be restored: no; no continuous backup reports to it", True),
+        ([(None, 2), None, None], "Can be restored: no; the backup has no base yet", True),
+        ([(900, 899), (3, 2), None], "Can be restored: yes; the backup is 3.0 s behind", False),
+        ([(30, 29), (600, 2), None], "Can be restored: no; the backup is 10 min behind", True),
+        ([(7201, 7200), None, None], "the backup last reported 2 h ago.", True),
+        ([(None, 300), None, None], "the backup last reported 5 min ago.", True),
     ],
     ids=["no backup", "no base", "changed member", "behind", "stopped", "stopped without a base"],
 )
 def test_backup_age_comes_from_the_latest_report(page, reports, text, is_alarm):
     backups = [report and {"age_s": report[0], "reported_s_ago": report[1]} for report in reports]
-    members = [member(name, leader="a", backup=backup) for name, backup in zip("ab", backups, strict=True)]
+    members = [member(name, leader="a", backup=backup) for name, backup in zip("abc", backups, strict=True)]
     serve_cluster(page, "a", members)
     page.goto("#/cluster")
     page.get_by_text(text).wait_for()

@@ -74,7 +74,7 @@ def test_every_public_name_and_member_is_listed(module):
 def test_operations_pages_mention_only_existing_flags_and_metrics():
     metrics = {name.removesuffix("_bucket") for name in re.findall(r"\b(?:etcd|kvorum|grpc)_\w+", OPERATIONS)}
     follower = SimpleNamespace(
-        writer=None, keyspaces=(), gaps=0, source_errors=0, store_retries=SimpleNamespace(errors=0)
+        writer=None, own_verifier=None, keyspaces=(), gaps=0, source_errors=0, store_retries=SimpleNamespace(errors=0)
     )
     follower.rejected_logins, follower.space = 0, SimpleNamespace(is_full=False)
     instance = SimpleNamespace(backup=follower, state=None)

@@ -19,6 +19,7 @@ from kvorum.tools.scrape import http_context
 from tests.identities.agent_site import AgentSite
 from tests.identities.site import OK, grpc_call, http_call, watching
 from tests.identities.steps import other_cluster_flags
+from tests.status import is_well
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -81,7 +82,7 @@ def test_expiring_clients_are_counted_for_all_users_and_named_only_to_root(site)
         for path, count in (site.members[1].address, 1), (f"{site.proxy.peer_address}/proxy", 2):
             with urlopen(f"https://{path}/metrics", context=http_context(site.tls("root"))) as page:
                 assert b'certificate_expiry_connections{state="expiring"} %d' % count in page.read()
-    wait_for(lambda: "All is well" in site.ctl("cluster status"))
+    wait_for(lambda: is_well(site.json("cluster status")))
 
 
 @pytest.mark.full
@@ -115,7 +116,7 @@ def test_unusable_file_of_an_idle_proxy_has_a_notice_until_it_is_repaired(site, 
     wait_for(lambda: name in notices(site.json("cluster status"), "proxy_reload"))
     assert "a proxy has failed to reload" in site.ctl("--user=viewer:secret cluster status")
     write(original)
-    wait_for(lambda: "All is well" in site.ctl("cluster status"))
+    wait_for(lambda: is_well(site.json("cluster status")))
 
 
 def test_client_list_keeps_the_certificate_name_after_a_stale_token(site):

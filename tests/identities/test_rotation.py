@@ -18,6 +18,7 @@ from kvorum.base.net.cluster_secret import ClusterSecret
 from kvorum.tools.scrape import http_context
 from tests.identities.site import HOST, Site, http_call, watching
 from tests.kvorum.tools.backup.live import following, wait_for_revision
+from tests.status import is_well
 from tests.waiting import DEADLINE_S, wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -101,7 +102,7 @@ def test_rotation_waits_for_members_proxies_and_clients_and_names_them(site):
         update_members(site)
         assert site.json("cluster status")["rotation_stage"] == 3
         renew(site, "proxy0")
-        wait_for(lambda: "All is well" in site.ctl("cluster status"))  # The proxy has kept its first connection.
+        wait_for(lambda: is_well(site.json("cluster status")))  # The proxy has kept its first connection.
 
 
 def test_proxy_and_clients_left_behind_by_a_forced_rotation_are_problems(site):
@@ -128,7 +129,7 @@ def test_proxy_and_clients_left_behind_by_a_forced_rotation_are_problems(site):
         wait_for(lambda: f"2 clients are {clients}" in texts(site.json("cluster status"), "untrusted_client"))
         assert not texts(site.json("cluster status"), "untrusted_proxy")
         assert [one["user"] for one in site.json("client list --old-ca")["clients"]] == ["agent-1"] * 2
-    wait_for(lambda: "All is well" in site.run("cluster status").out)
+    wait_for(lambda: is_well(json.loads(site.run("cluster status -w json").out)))
 
 
 def test_rotation_rejects_an_outdated_copy_another_secret_and_an_unreachable_cluster(site):

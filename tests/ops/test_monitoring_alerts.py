@@ -361,6 +361,20 @@ CASES = (
         "c: the backup cannot prove that its source is the same cluster, and prunes nothing",
     ),
     Case(
+        "KvorumBackupDamaged",
+        {"kvorum_backup_damaged" + BACKUP: "0x4 1x4"},
+        *(4, 5),
+        {"cluster": "c"},
+        "c: the verification of the backup has found damage",
+    ),
+    Case(
+        "KvorumBackupVerificationOverdue",
+        {"kvorum_backup_verification_overdue" + BACKUP: "0x4 1x9"},
+        *(9, 10),
+        {"cluster": "c"},
+        "c: the verification of the backup is overdue",
+    ),
+    Case(
         "KvorumBackupStoreFull",
         {"kvorum_backup_store_full" + BACKUP: "0x4 1x9"},
         *(9, 10),

@@ -9,6 +9,7 @@ import pytest
 from loadtest.harness.launcher import Kind, Server
 from tests.commands import kvorumctl_command, output
 from tests.servers import COMMON_FLAGS, start_kvorum
+from tests.status import findings, is_well
 from tests.upgrade.releases import WITH_JOIN, export_source_tree, use_source_tree
 
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
@@ -34,9 +35,10 @@ def test_status_names_keyspaces_that_an_earlier_recovery_has_retired_but_not_mov
             use_source_tree(server, None)
 
         run("replica promote --restored --force --yes")
-        (notice,) = json.loads(run("cluster status -w json"))["notices"]
+        (notice,) = findings(json.loads(run("cluster status -w json")))
         assert notice["text"].endswith(": arrived, local")
         for line, name in zip(re.findall("`kvorumctl (.*?)`", notice["next_step"]), ("local", "arrived"), strict=True):
-            assert "All is well" not in run("cluster status")
+            assert not is_well(json.loads(run("cluster status -w json")))
             run(f"{line.replace('NAME', name)} --yes")
-        assert "All is well" in run("cluster status") and "All is well" in run("cluster status", other)
+        assert is_well(json.loads(run("cluster status -w json")))
+        assert is_well(json.loads(run("cluster status -w json", other)))

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 from kvorum.base.etcd_files.batches import Batch, in_batches
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
-from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.operator_pb2 import CatalogEntry, SourceRecord
 
 Bucket = tuple[bytes, Iterable[tuple[bytes, bytes]]]
 """A name with its rows, in order."""
@@ -22,6 +22,7 @@ CATALOG_IDS: Final = b"ids"
 CATALOG_ORIGIN: Final = b"origin"
 CATALOG_RELEASED: Final = b"released"
 CATALOG_SETTINGS: Final = b"settings"
+CATALOG_SOURCE: Final = b"source"
 """Only the file of a whole cluster has this bucket. For its keys, see `node/apply/machine`."""
 
 SETTINGS_BUCKET: Final = b"kvorum_settings"
@@ -93,6 +94,14 @@ def listed_ids(catalog: Mapping[bytes, bytes]) -> list[int]:
     """The IDs of the named keyspaces, from the rows of the catalog's bucket."""
     ids = catalog.get(CATALOG_IDS, b"")
     return [int.from_bytes(ids[offset : offset + 8]) for offset in range(0, len(ids), 8)]
+
+
+def read_source(catalog: Mapping[bytes, bytes]) -> SourceRecord:
+    """From the rows of the catalog's bucket; empty for etcd and releases before 0.39.0. Raises CorruptFile."""
+    try:
+        return SourceRecord.FromString(catalog.get(CATALOG_SOURCE, b""))
+    except DecodeError as error:
+        raise CorruptFile(f"the record of the source cannot be read: {error}") from None
 
 
 def named_keyspaces(file: BackupDatabase) -> list[CatalogEntry]:

@@ -23,6 +23,7 @@ from kvorum.base.etcd_files.contents import (
     CATALOG_ORIGIN,
     CATALOG_RELEASED,
     CATALOG_SETTINGS,
+    CATALOG_SOURCE,
     ETCD_BUCKETS,
     V2_BUCKET,
     Bucket,
@@ -61,6 +62,7 @@ class CatalogRows(NamedTuple):
     origin: bytes = b""
     settings: bytes = b""
     released: bytes = b""
+    source: bytes = b""
 
 
 def keyspace_file(rows: KeyspaceRows, entry: CatalogEntry | None) -> Iterator[Bucket]:
@@ -107,7 +109,7 @@ def _kvorum_buckets(
     ids = b"".join(keyspace_id.to_bytes(8) for keyspace_id in catalog.named_entries)
     listed = (CATALOG_CREATED, catalog.created), (CATALOG_ENTRY, catalog.default_entry), (CATALOG_IDS, ids)
     own = (CATALOG_ORIGIN, catalog.origin), (CATALOG_RELEASED, catalog.released), (CATALOG_SETTINGS, catalog.settings)
-    if rows := [(key, value) for key, value in (*listed, *own) if value]:
+    if rows := [(key, value) for key, value in (*listed, *own, (CATALOG_SOURCE, catalog.source)) if value]:
         yield CATALOG_BUCKET, rows
     for keyspace_id, entry in catalog.named_entries.items():
         yield from nest_keyspace(keyspace_id, entry, _etcd_buckets(read_named(keyspace_id)))

@@ -146,6 +146,15 @@ def after_fork(callback: Callable[[], None]) -> None:
         os.register_at_fork(after_in_child=callback)
 
 
+def lower_priority() -> None:
+    """Makes this process yield the CPU, and on Linux also the disk and memory. Call it before starting threads."""
+    if sys.platform != "win32":
+        with if_supported():
+            os.nice(19)
+    with suppress(OSError), open("/proc/self/oom_score_adj", "w") as file:  # noqa: PTH123  # pathlib is slow to import
+        file.write("1000")
+
+
 def known_signals(*names: str) -> list[int]:
     import signal
 

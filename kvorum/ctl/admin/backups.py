@@ -25,6 +25,7 @@ from kvorum.tools.backup.stores.retries import RetryingStore
 from kvorum.tools.backup.stores.urls import open_store
 
 MIN_RETENTION_MS: Final = 1000
+MIN_VERIFY_MS: Final = 1000
 MIN_COMMIT_MS: Final = 100
 MAX_COMMIT_MS: Final = 3_600_000
 
@@ -70,13 +71,21 @@ def _period_ms(flags: ParsedFlags, flag: str, expected: str, min_ms: int, max_ms
 
 
 def read_follow_flags(flags: ParsedFlags) -> tuple[int, int]:
-    """Returns the retention and the commit interval in milliseconds. Raises CommandFailed."""
+    """Checks all flags, and returns the retention and the commit interval in milliseconds. Raises CommandFailed."""
     reject_keyspace(flags, "backup follow covers all keyspaces")
     reject_unused_tls(flags)
     if "instance" in flags.changed and not flags["instance"]:  # an unset shell variable must not fence the writer
         raise CommandFailed("--instance must not be empty", EXIT_BAD_ARGUMENTS)
+    verify_interval_ms(flags)
     retention_ms = _period_ms(flags, "retention", "such as 36h or 7d", MIN_RETENTION_MS)
     return retention_ms, _period_ms(flags, "commit-interval", "from 100ms to 1h", MIN_COMMIT_MS, MAX_COMMIT_MS)
+
+
+def verify_interval_ms(flags: ParsedFlags) -> int:
+    """Returns 0 if `backup follow` must not verify. Raises CommandFailed."""
+    if flags["verify-interval"] == "0":
+        return 0
+    return _period_ms(flags, "verify-interval", "such as 24h, or 0", MIN_VERIFY_MS)
 
 
 def log_warnings(warnings: list[str]) -> list[str]:

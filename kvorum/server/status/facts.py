@@ -114,7 +114,7 @@ class Facts:
     caught_up_at: float = 0.0
     has_replica_failed: bool = False
     backup: Mapping[str, Any] | None = None
-    """The continuous backup's last report to this member: `age_s`, `reported_s_ago` and possibly `unconfirmed`."""
+    """The continuous backup's last report to this member: see `BackupAge.report`."""
     backup_silence_s: dict[str, float] = field(default_factory=dict)
     """If it expects a backup: the time since the last "report" to it, or else since its "start"."""
 

@@ -16,11 +16,13 @@ from kvorum.base.protocol.limits import MAX_QUOTA_USE
 from kvorum.base.protocol.v2_exposure import Exposure
 from kvorum.errors import MEMBER_WAITING
 from kvorum.server.clients.merge import HEALTHY, UNREACHABLE, reporting_workers, summarize_proxies
+from kvorum.server.status import readiness
 from kvorum.server.status.ages import DAY_S, STALE_S, format_age
 from kvorum.server.status.backup import BackupState
 from kvorum.server.status.certificates import Certificates, label_of
 from kvorum.server.status.drift import find_drift, own_quota_step
 from kvorum.server.status.facts import Facts
+from kvorum.server.status.readiness import Answer, Question, Verdict
 from kvorum.server.status.replacement import (
     judge_replacement,
     lost_disk_step,
@@ -116,6 +118,7 @@ NOTICES: Final = frozenset(
     {"keyspaces_no_space", "keyspaces_incomplete", "keyspaces_retired", "even_voters", "mixed_releases"}
     | {"proxy", "no_auth", "keyspaces_no_retention", "no_proxy", "proxy_reload", "client_certificate"}
     | {"rotation", "backup_awaited", "v2_denied", "keyspaces_near_quota", "peer_trust"}
+    | {"backup_unverified", *(question.notice_kind for question in readiness.QUESTIONS)}
 )
 """The kinds that are shown, but leave the cluster healthy: they are a tenant's doing, or may be intended."""
 
@@ -155,11 +158,12 @@ class Cluster:
         self._proxies = summarize_proxies(process for process in processes if not process.is_redacted)
         self._fronts, self._workers = [one for one in processes if not one.address], reporting_workers(processes)
         self._certificates = Certificates(self._fronts, self._workers)
-        self._backup = BackupState(responding)
+        self._backup = BackupState(responding, are_all_known=not membership_error)
 
     def summary(self) -> dict[str, Any]:
         """The summary as JSON values. An unknown fact is None."""
-        found = [asdict(problem) for problem in self._problems()]
+        answers = self._readiness()
+        found = [asdict(problem) for problem in (*self._problems(), *_readiness_notices(answers))]
         problems = [problem for problem in found if problem["kind"] not in NOTICES]
         is_known = not self._membership_error
         files = [item for member in self._responding for item in member.certificates.items()]
@@ -170,6 +174,15 @@ class Cluster:
         return {
             "healthy": not problems,
             "headline": self._headline(spare_voters),
+            "readiness": {
+                question.key: {
+                    "question": question.label,
+                    "answer": answer.verdict.value,
+                    "text": answer.text,
+                    "next_step": answer.next_step or None,
+                }
+                for question, answer in answers.items()
+            },
             "state": self._newest.state if self._responding else None,
             "voters": len(self._voters) if is_known else None,
             "healthy_voters": len(self._healthy_voters) if is_known else None,
@@ -200,6 +213,21 @@ class Cluster:
             f"the quorum is {self._quorum} of {len(self._voters)} voters, "
             f"and {connected} would remain healthy and connected"
         )
+
+    def _readiness(self) -> dict[Question, Answer]:
+        restore = self._backup.can_restore(self._newest.state)
+        if not self._responding:
+            return dict.fromkeys(readiness.QUESTIONS, Answer(Verdict.UNKNOWN, "no member responds"))
+        if self._membership_error:
+            return dict.fromkeys(readiness.QUESTIONS, readiness.MEMBERS_UNKNOWN) | {readiness.RESTORE: restore}
+        needed = [voter for voter in self._voters if not self.can_stop(voter)[0]]
+        return {
+            readiness.LOSE_MEMBER: readiness.can_lose_member(self._members, len(self._healthy_voters), needed),
+            readiness.REPLACE_DISK: readiness.can_replace_disk(
+                self._members, self._replacement, has_leader=self._has_leader
+            ),
+            readiness.RESTORE: restore,
+        }
 
     def _headline(self, spare_voters: int) -> str:
         if self._membership_error:
@@ -449,6 +477,14 @@ class Cluster:
             text = f"is {format_age(behind_s)} behind its source" if newest.caught_up_at else "has never caught up"
             yield Problem("replica", f"the replica {text}", "Check that `kvorumctl replica follow` is running.")
         yield from starmap(Problem, self._backup.findings())
+
+
+def _readiness_notices(answers: dict[Question, Answer]) -> Iterator[Problem]:
+    for question, answer in answers.items():
+        if answer.verdict is Verdict.NO and not answer.has_finding:
+            yield Problem(
+                question.notice_kind, f"the cluster {question.notice_text}: {answer.reason}", answer.next_step
+            )
 
 
 def _counted_bytes(member: Facts) -> int:

@@ -100,6 +100,7 @@ def _read_state(file: Buckets, described: Description, ms: int) -> Observation:
         keyspaces_created=int.from_bytes(catalog.get(CATALOG_CREATED, b"")),
         cluster_settings=ClusterSettings.FromString(catalog[CATALOG_SETTINGS]) if CATALOG_SETTINGS in catalog else None,
         released=ReleasedNames.FromString(catalog[CATALOG_RELEASED]) if CATALOG_RELEASED in catalog else None,
+        member_settings=described.member_settings,
     )
 
 

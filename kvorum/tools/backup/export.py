@@ -27,7 +27,7 @@ from kvorum.base.protocol.identities import IDENTITIES_KEY
 from kvorum.base.runtime.durable_files import durable_file
 from kvorum.base.times import format_time
 from kvorum.pb.etcd_log_pb2 import StoredLease
-from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.operator_pb2 import CatalogEntry, SourceRecord
 from kvorum.tools.backup import layout
 from kvorum.tools.backup.interfaces import BackupError, Damage
 from kvorum.tools.backup.moment import Moment, Row
@@ -197,6 +197,7 @@ def _cluster_buckets(
     entries = {entry.id: entry for entry in tombstones if entry.name not in names}
     entries |= {keyspace_id: moment.state.entry for keyspace_id, moment in by_id.items()}
     created = max([default.state.keyspaces_created, *(keyspace_id & 0xFFFFFFFF for keyspace_id in entries)])
+    source = SourceRecord(expects_backup=True, member_settings=default.state.member_settings)
     catalog = CatalogRows(
         created.to_bytes(4) if created > 0 else b"",
         default.state.entry.SerializeToString(),
@@ -204,6 +205,7 @@ def _cluster_buckets(
         default.timeline.origin.SerializeToString(),
         default.state.cluster_settings.SerializeToString(),
         default.state.released.SerializeToString(),
+        source.SerializeToString(deterministic=True),
     )
     return cluster_file(
         _keyspace_rows(default, on_progress),

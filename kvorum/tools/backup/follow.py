@@ -3,7 +3,7 @@
 The process first *admits* a cluster, which means that it verifies it as a source of this backup. Only then does it
 become the backup's *writer*, which fences any earlier one. From there on it runs these tasks:
 
-- For the backup: the writer, which commits, and the pruner, which deletes expired objects.
+- For the backup: the writer, which commits, the pruner, which deletes expired objects, and any verifier.
 - For each cluster: polls of its catalog, *bases* (snapshots), hashes, and reports of the backup's age.
 - For each keyspace name: a `KeyspaceTracker`, which appends revisions to the name's *timeline* (a run of consecutive
   revisions), and starts a new one after a *gap*, such as a restore of the source.
@@ -40,6 +40,7 @@ from kvorum.tools.backup.report import report_age
 from kvorum.tools.backup.sources import POLL_S, Cluster, Connect, Copy, Poll, Survey
 from kvorum.tools.backup.space import Space
 from kvorum.tools.backup.stores.objects import Objects
+from kvorum.tools.backup.verification import Schedule, Verifier
 from kvorum.tools.backup.writer import COMMIT_S, StoreRetries, TakeoverRule, Writer, take_over
 from kvorum.tools.source.interfaces import Host, ReplicationError, TransientError
 from kvorum.tools.tasks import cancel_and_wait, run_with_background
@@ -83,10 +84,14 @@ class ContinuousBackup:
         grace_ms: int = 0,
         name: str = "",
         may_take_over: TakeoverRule = lambda _newest: True,
+        verification: Schedule | None = None,
     ) -> None:
         self.settings = WriterSettings(
             name=name, retention_ms=retention_ms, commit_ms=round(commit_s * 1000), key_id=objects.key_id
         )
+        self.settings.verify_ms = verification.interval_ms if verification else 0
+        self._verification = verification
+        self.own_verifier: Verifier | None = None
         self._may_take_over = may_take_over
         self._endpoints = tuple(dict.fromkeys(endpoints))
         self._connect = connect
@@ -192,12 +197,23 @@ class ContinuousBackup:
             self.host.info("The source is confirmed, so pruning resumes")
         elif writer.index.HasField("doubt"):
             self._log_doubt(writer.index)
+        self._start_verifying(writer)
         self._started.set()
         for timeline in writer.index.timelines:
             if not timeline.is_removed:
                 self._follow(timeline.name, writer)
         pruner = Pruner(writer, self._retention_ms, self._base_numbers.lowest, self._unix_host)
         await run_with_background(writer.run(), pruner.run(self._grace_ms))
+
+    def _start_verifying(self, writer: Writer) -> None:
+        def request_base() -> None:
+            self._base_numbers.is_base_needed = True
+
+        if self._verification is not None:
+            was_enabled = self._newest is not None and bool(self._newest.manifest.settings.verify_ms)
+            verifier = Verifier(writer, self._verification, request_base, self._unix_host, was_enabled=was_enabled)
+            self.own_verifier = verifier
+            self._spawn(verifier.run())
 
     async def _commit(self) -> None:
         try:
@@ -350,8 +366,10 @@ class ContinuousBackup:
     async def _report(self, cluster: Cluster, writer: Writer) -> NoReturn:
         while True:
             age_ms = self._unix_host.now_ms() - writer.restorable_ms if writer.restorable_ms else None
+            is_unconfirmed = writer.index.HasField("doubt")
+            verification = self.own_verifier.report() if self.own_verifier else None
             try:
-                await report_age(cluster.connection, age_ms, is_unconfirmed=writer.index.HasField("doubt"))
+                await report_age(cluster.connection, age_ms, is_unconfirmed=is_unconfirmed, verification=verification)
             except ReplicationError as error:
                 self.on_source_error(error)
             await asyncio.sleep(REPORT_S)

@@ -47,6 +47,22 @@ class BackupCollector(Collector):
             writer is not None and writer.index.HasField("doubt"),
         )
         yield GaugeMetricFamily("kvorum_backup_store_full", "1 while the store has no space.", backup.space.is_full)
+        verifier = backup.own_verifier
+        yield GaugeMetricFamily(
+            "kvorum_backup_verified_timestamp_seconds",
+            "The time at which its own verification last passed; 0 if none has, or it does not verify.",
+            verifier.passed_unix_ms / 1000 if verifier else 0,
+        )
+        yield GaugeMetricFamily(
+            "kvorum_backup_damaged",
+            "1 if its last verification has found damage.",
+            verifier is not None and verifier.is_damaged,
+        )
+        yield GaugeMetricFamily(
+            "kvorum_backup_verification_overdue",
+            "1 if its verification is late by a whole --verify-interval, and at least an hour.",
+            verifier is not None and verifier.is_overdue,
+        )
         for name, text, value in (
             ("clock_steps", "Steps of the host's clock by a second or more.", writer.clock_steps if writer else 0),
             ("rejected_logins", "Calls for which the source rejected the credentials.", backup.rejected_logins),

@@ -95,6 +95,7 @@ class State:
         self.raft_term = self.keyspaces_created = 0
         self.entry = CatalogEntry()
         self.cluster_settings = ClusterSettings()
+        self.member_settings: dict[str, str] = {}
         self.released = ReleasedNames()
         self.users = Users()
         self.leases: dict[int, int] = {}
@@ -114,6 +115,8 @@ class State:
         if observation.cluster_settings.version >= self.cluster_settings.version:
             is_changed |= observation.cluster_settings != self.cluster_settings
             self.cluster_settings.CopyFrom(observation.cluster_settings)
+        if observation.member_settings:
+            self.member_settings = dict(observation.member_settings)
         if observation.released.version > self.released.version:
             is_changed = True
             self.released.CopyFrom(observation.released)

@@ -45,6 +45,7 @@ class Observer:
         self._recorded: tuple[int, int, int] | None = None
         self._entry_version: tuple[int, int] | None = None
         self._cluster_settings = ClusterSettings()
+        self._member_settings: dict[str, str] = {}
         self._users_changed = asyncio.Event()
         self._released_version = 0
         self._released_changed = asyncio.Event()
@@ -87,6 +88,9 @@ class Observer:
         if description.cluster_settings != self._cluster_settings:
             self._cluster_settings = description.cluster_settings
             self._add(header.revision, ms).cluster_settings.CopyFrom(description.cluster_settings)
+        if (member_settings := dict(description.member_settings)) != self._member_settings:
+            self._member_settings = member_settings
+            self._add(header.revision, ms).member_settings.update(member_settings)
         if description.HasField("users") and self._has_other_users(description.users):
             self._users_changed.set()
         if description.released_version > self._released_version:

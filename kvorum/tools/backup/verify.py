@@ -10,7 +10,7 @@ running backup has pruned meanwhile is no problem. Nothing is repaired or delete
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -65,7 +65,7 @@ def _compare_hashes(moment: Moment, verdict: Verdict) -> None:
             )
 
 
-async def _bases_newest_first(backup: Backup) -> AsyncIterator[tuple[Base, BaseContents | Damage]]:
+async def _bases_newest_first(backup: Backup) -> AsyncGenerator[tuple[Base, BaseContents | Damage]]:
     async def read(base: Base) -> BaseContents | Damage:
         try:
             return await backup.contents(base)
@@ -77,31 +77,49 @@ async def _bases_newest_first(backup: Backup) -> AsyncIterator[tuple[Base, BaseC
             yield item
 
 
-async def verify(backup: Backup, names: Sequence[str], directory: Path | None) -> list[Verdict]:
+def _newest_timelines(backup: Backup, names: Sequence[str]) -> list[Timeline]:
+    """Leaves out the keyspaces that have left the source, unless no others are selected. No new base covers them."""
+    newest = [timeline for name in names for timeline in backup.timelines(name)[-1:]]
+    return [timeline for timeline in newest if not timeline.is_removed] or newest
+
+
+async def verify(
+    backup: Backup, names: Sequence[str], directory: Path | None, *, only_newest: bool = False
+) -> list[Verdict]:
     """Returns a verdict for each timeline of these keyspaces. After damage, it continues with the next base.
 
+    With `only_newest`, it verifies what a restore of the newest moment reads: one base each, and the later changes.
     Raises the errors that say nothing about the backup's state, such as StoreUnavailable and WrongKey.
     """
-    verdicts = {timeline.id: Verdict(timeline) for name in names for timeline in backup.timelines(name)}
+    timelines = [timeline for name in names for timeline in backup.timelines(name)]
+    verdicts = {one.id: Verdict(one) for one in (_newest_timelines(backup, names) if only_newest else timelines)}
+    remaining = dict(verdicts)
     if backup.defect is not None:
         for verdict in verdicts.values():
             verdict.problems.append(str(backup.defect))
     later: dict[int, Hash] = {}
     """The revision and hash of each timeline's next base, which the loop has just verified."""
-    async for base, contents in _bases_newest_first(backup):
-        candidates = {one: verdict for one, verdict in verdicts.items() if base.number >= verdict.timeline.first_base}
-        try:
-            if isinstance(contents, Damage):
-                candidates = {one: verdict for one, verdict in candidates.items() if base.timeline in (0, one)}
-                raise contents
+    async with aclosing(_bases_newest_first(backup)) as bases:
+        async for base, contents in bases:
             candidates = {
-                one: verdict
-                for one, verdict in candidates.items()
-                if one in contents.parts and contents.parts[one].revision <= verdict.timeline.head.revision
+                one: verdict for one, verdict in remaining.items() if base.number >= verdict.timeline.first_base
             }
-            await _verify_base(backup, base, contents, list(candidates.values()), later, directory)
-        except Damage as error:
-            await _record_damage(backup, base, error, candidates.values())
+            try:
+                if isinstance(contents, Damage):
+                    candidates = {one: verdict for one, verdict in candidates.items() if base.timeline in (0, one)}
+                    raise contents
+                candidates = {
+                    one: verdict
+                    for one, verdict in candidates.items()
+                    if one in contents.parts and contents.parts[one].revision <= verdict.timeline.head.revision
+                }
+                await _verify_base(backup, base, contents, list(candidates.values()), later, directory)
+            except Damage as error:
+                await _record_damage(backup, base, error, candidates.values())
+            if only_newest:
+                remaining = {one: verdict for one, verdict in remaining.items() if one not in candidates}
+                if not remaining:
+                    break
     return list(verdicts.values())
 
 

@@ -2,7 +2,7 @@
 
 A backup that runs during an upgrade must not end rollbacks, so a change is logged as a Publish without a member, which
 earlier releases skip. They also ignore the row, no hash covers it, and only the status depends on it. Snapshot files
-omit it: a restored cluster or a standby has no backup until one reports to it.
+carry it to a restored cluster, which must not lose its backup unnoticed, but not to a standby.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from kvorum.node.membership import Membership, Row
 
 ROW: Final = META + b"backup-expected"
 
-_EXPECTED: Final = b"\1"
+EXPECTED: Final = b"\1"
 _FORGOTTEN: Final = b"\0"
 
 
 class BackupExpectation:
     def __init__(self, row: bytes | None, membership: Membership) -> None:
         self._membership = membership
-        self.is_expected = row == _EXPECTED
+        self.is_expected = row == EXPECTED
         self.on_forgotten: Callable[[], None] = lambda: None
 
     @property
@@ -38,7 +38,7 @@ class BackupExpectation:
         if not self.may_begin:
             return []
         self.is_expected = True
-        return [(ROW, _EXPECTED)]
+        return [(ROW, EXPECTED)]
 
     def forget(self) -> list[Row]:
         was_expected, self.is_expected = self.is_expected, False

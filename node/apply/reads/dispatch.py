@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping
 from functools import partial
 from itertools import islice
 from math import inf
@@ -121,6 +121,7 @@ class ReadDispatcher(SlicedReads):
         free_bytes: Callable[[], int] = lambda: 0,
         on_defragment: Callable[[bool], None] = lambda _is_in_progress: None,
         must_delay_defragment: Callable[[], bool] = lambda: False,
+        member_settings: Mapping[str, str] = {},
     ) -> None:
         super().__init__(
             machine, outbox, metrics, now, run_in_thread, timer, max_request_bytes, on_defragment, must_delay_defragment
@@ -136,6 +137,7 @@ class ReadDispatcher(SlicedReads):
         self._forwards = ReadQueues()
         self._reply_bytes = 0
         self._quota_bytes = quota_bytes
+        self._member_settings = member_settings
         self._rate_shares = RateShares(machine.keyspaces.settings_of)
         self.backup_age = BackupAge(now)
         machine.cluster.backup.on_forgotten = self.backup_age.forget
@@ -534,6 +536,7 @@ class ReadDispatcher(SlicedReads):
             response.cluster_settings.MergeFrom(self._machine.cluster.settings)
             response.released_version = self._machine.keyspaces.released.list.version
             response.members_enabling_auth.extend(self._machine.cluster.members_enabling_auth())
+            response.member_settings.update(self._member_settings)
             if DescribeRequest.FromString(body).v2:
                 response.v2.CopyFrom(self._machine.cluster.v2_summary())
         return keyspace.replica.describe(body, response)

@@ -10,7 +10,7 @@ Requests for one keyspace share the file, each under a name that the front unlin
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
@@ -46,8 +46,11 @@ class ExportJob(Protocol):
     def kill(self) -> None: ...
 
 
-def export_in_subprocess(checkpoint: str, path: str, *keyspace_id: str) -> ExportJob:
-    return CheckpointWorker("kvorum-backup", write_backup, checkpoint, path, *keyspace_id)
+def export_in_subprocess(
+    checkpoint: str, path: str, *keyspace_id: str, member_settings: Mapping[str, str] = {}
+) -> ExportJob:
+    write = partial(write_backup, member_settings=member_settings)
+    return CheckpointWorker("kvorum-backup", write, checkpoint, path, *keyspace_id)
 
 
 @dataclass(eq=False)

@@ -8,7 +8,7 @@ the named keyspaces, except unfinished imports, and the v2 tree. This module con
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from io import BufferedRandom, FileIO
 from typing import BinaryIO, Final
 
@@ -18,7 +18,7 @@ from kvorum.base.etcd_files.contents import (
 )
 from kvorum.base.etcd_files.layout import CatalogRows, KeyspaceRows, cluster_file, keyspace_file
 from kvorum.base.etcd_files.writer import Row, write_database
-from kvorum.node.apply.machine import catalog, origin, released, settings
+from kvorum.node.apply.machine import backup_expectation, catalog, origin, released, settings
 from kvorum.node.apply.machine.alarms import TABLE as ALARM_TABLE
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import with_deletion_completed
@@ -29,7 +29,7 @@ from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.apply.mvcc.prefixed import PrefixedDatabase
 from kvorum.node.apply.mvcc.rows import HISTORY, V2, V2_END, history_lower_bound
 from kvorum.node.datadir import FILE_MODE
-from kvorum.pb.operator_pb2 import CatalogEntry
+from kvorum.pb.operator_pb2 import CatalogEntry, SourceRecord
 from kvorum.pb.varint import varint
 
 _REPLICA_TTL: Final = (60).to_bytes(8)
@@ -39,14 +39,16 @@ _LEASE_TAGS: Final = (b"\x08", b"\x10", b"\x18")
 """Fields 1 to 3 of the message StoredLease."""
 
 
-def write_backup(checkpoint: str, path: str, keyspace_id: str = "") -> bytes:
+def write_backup(
+    checkpoint: str, path: str, keyspace_id: str = "", *, member_settings: Mapping[str, str] = {}
+) -> bytes:
     """Exports the store at `checkpoint` to a new file at `path` and appends its SHA-256. The result is empty.
 
     With a decimal `keyspace_id`, the file holds only that keyspace. Raises OSError and database errors.
     """
     database = Database(checkpoint, read_only=True)
     with BufferedRandom(create_file(path)) as file:
-        write_store(file, database, int(keyspace_id or 0))
+        write_store(file, database, int(keyspace_id or 0), member_settings)
     database.close()
     return b""
 
@@ -55,9 +57,11 @@ def create_file(path: str) -> FileIO:
     return FileIO(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE), "r+")
 
 
-def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> None:
+def write_store(
+    file: BinaryIO, database: Database, keyspace_id: int = 0, member_settings: Mapping[str, str] = {}
+) -> None:
     if not keyspace_id:
-        write_database(file, cluster_buckets(database, database.position.cursor.term))
+        write_database(file, cluster_buckets(database, database.position.cursor.term, member_settings))
     elif database.get(keyspace_row(keyspace_id)) == LIVE:
         view = PrefixedDatabase(database, keyspace_id)
         entry = CatalogEntry.FromString(view.get(catalog.ROW) or b"")
@@ -67,7 +71,9 @@ def write_store(file: BinaryIO, database: Database, keyspace_id: int = 0) -> Non
     append_checksum(file)
 
 
-def cluster_buckets(database: Database, term: int = 0) -> Iterator[Bucket]:
+def cluster_buckets(database: Database, term: int = 0, member_settings: Mapping[str, str] = {}) -> Iterator[Bucket]:
+    expects_backup = database.get(backup_expectation.ROW) == backup_expectation.EXPECTED
+    source = SourceRecord(expects_backup=expects_backup, member_settings=member_settings)
     views = {keyspace_id: PrefixedDatabase(database, keyspace_id) for keyspace_id in stored_ids(database)}
     entries = {keyspace_id: view.get(catalog.ROW) or b"" for keyspace_id, view in views.items()}
     complete = {
@@ -85,6 +91,7 @@ def cluster_buckets(database: Database, term: int = 0) -> Iterator[Bucket]:
             database.get(origin.ROW) or b"",
             database.get(settings.ROW) or b"",
             released.read_stored(database).SerializeToString(),
+            source.SerializeToString(deterministic=True),
         ),
         lambda keyspace_id: _keyspace_rows(views[keyspace_id]),
         _v2_rows(database) if database.has_v2_rows else None,

@@ -21,12 +21,13 @@ from kvorum.base.etcd_files.contents import (
     Buckets,
     KeyspaceBuckets,
     listed_ids,
+    read_source,
 )
 from kvorum.base.etcd_files.layout import FINISHED, SCHEDULED
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.protocol.bumps import DEFAULT_BUMP, provisional_revision, recovery_revision
 from kvorum.base.protocol.restored import awaiting_promotion
-from kvorum.node.apply.machine import catalog, origin, released, settings
+from kvorum.node.apply.machine import backup_expectation, catalog, origin, released, settings
 from kvorum.node.apply.machine.alarms import Alarms
 from kvorum.node.apply.machine.auth import rows as auth_rows
 from kvorum.node.apply.machine.auth.users import AuthStore
@@ -106,6 +107,8 @@ class EtcdImport:
             saved_v2_index = restore_tree(self._file.rows(V2_BUCKET), database, partial(self._raised, bump_revision))
         self._import_settings()
         self._import_released_names()
+        if read_source(self._catalog).expects_backup and not self._replica_cluster:
+            database.pending[backup_expectation.ROW] = backup_expectation.EXPECTED
         if record is not None:
             database.require_format(SETTINGS_FORMAT)
         history_bytes = self._import(bump_revision)

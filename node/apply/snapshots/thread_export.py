@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from io import BufferedRandom
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -89,7 +89,10 @@ class _PacedFile(BufferedRandom):
 class ThreadExport:
     """An `ExportJob` that does its work in the thread that calls `result`."""
 
-    def __init__(self, database: Database, path: str, keyspace_id: int) -> None:
+    def __init__(
+        self, database: Database, path: str, keyspace_id: int, *, member_settings: Mapping[str, str] = {}
+    ) -> None:
+        self._member_settings = member_settings
         self._database = database
         self._path = path
         self._keyspace_id = keyspace_id
@@ -100,7 +103,7 @@ class ThreadExport:
 
     def result(self) -> bytes:
         with _PacedFile(self._path, self._pause) as file:
-            write_store(file, DatabaseView.of(self._database), self._keyspace_id)
+            write_store(file, DatabaseView.of(self._database), self._keyspace_id, self._member_settings)
         return b""
 
     def kill(self) -> None:

@@ -10,22 +10,15 @@ from kvorum.pb.operator_pb2 import ReportBackupRequest
 from kvorum.server.status.ages import DAY_S
 from kvorum.server.status.facts import REPORTED_SERIES, Alarm, Facts
 from kvorum.server.status.summary import MAX_LAG_ENTRIES, Cluster
+from tests.status import NOW, findings, members
 
-NOW = 1_800_000_000
 ISSUED = "/data/fixtures/secret"
 
 
-def members(names="abc", **overrides):
-    """Healthy voters, of which `a` leads. A keyword has the facts in which that member differs."""
-    healthy = {"has_leader": True, "term": 2, "committed": 5000, "applied": 5000, "release": "1.0"}
-    return [
-        Facts(**{"id": name, "name": name, "is_leader": name == "a", **healthy, **overrides.get(name, {})})
-        for name in names
-    ]
-
-
 def summary(facts):
-    return Cluster(facts, NOW).summary()
+    """Leaves out the notices that test_readiness.py covers."""
+    found = Cluster(facts, NOW).summary()
+    return found | {"notices": findings(found | {"problems": []})}
 
 
 def kinds(facts):

@@ -1,6 +1,7 @@
 """`kvorumctl cluster init --from`: real members restore a snapshot or a backup, also after interruptions."""
 
 import json
+import subprocess
 import time
 from hashlib import sha256
 
@@ -9,8 +10,11 @@ import pytest
 from kvorum import Client, EtcdError
 from kvorum.base.protocol.bumps import clock_revision
 from kvorum.client.operator_api import DESCRIBE, RESTORE, UPLOAD
+from kvorum.ctl.subcommands.cluster.restore_settings import differences
 from kvorum.errors import ApiError
+from kvorum.node.compared_settings import compared_settings
 from kvorum.node.datadir import STAGING
+from kvorum.node.flags.table import FLAGS
 from kvorum.node.identity import MemberIdentity
 from kvorum.node.join import restoring
 from kvorum.node.join.files import JoinFiles
@@ -255,3 +259,37 @@ def test_only_root_and_the_allowed_name_may_restore(caller, allowed_name):
     else:
         with pytest.raises(ApiError, match="--restore-allowed-cn=NAME"):
             restoring.authorize(caller, allowed_name)
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["backup", pytest.param("snapshot.db", marks=pytest.mark.full)])
+def test_restore_expects_the_sources_backup_and_names_its_other_settings(tmp_path, source):
+    with (
+        start_in_process({"election-timeout": "7000", "max-txn-ops": "500"}) as server,
+        following(tmp_path / "backup", f"--endpoints={server.address}"),
+    ):
+        wait_for_revision(tmp_path / "backup", 1)
+        wait_for(lambda: json.loads(ctl(server, "cluster status -w json").out)["backup_expected"])
+        save(server.address, tmp_path / "snapshot.db")
+    with machines(tmp_path, 1, {"election-timeout": "6000", "max-txn-ops": "500"}) as cluster:
+        launch(cluster)
+        warnings = restore(cluster, f"--from={tmp_path / source}")["warnings"]
+        assert f"--election-timeout was 7000 at the source, but is 6000 at {cluster.members[0].name}" in warnings
+        assert "max-txn-ops" not in str(warnings)
+        status = subprocess.run(cluster.command("cluster status -w json"), capture_output=True, check=False)
+        assert json.loads(status.stdout)["backup_expected"]
+
+
+def test_differences_group_the_members_and_name_those_that_were_not_compared():
+    source = {"a": "1", "b": "1", "dropped": "1"}
+    changed = {"a": "2", "b": "1", "new": "1"}
+    members = {"m3": changed, "m1": changed, "m2": source, "m4": "timed out"}
+    assert differences(source, members) == [
+        "the settings of m4 were not compared with the source's: timed out",
+        "--a was 1 at the source, but is 2 at m1, m3",
+    ]
+
+
+def test_compared_settings_are_named_after_flags():
+    assert compared_settings(config()).keys() <= FLAGS.keys()

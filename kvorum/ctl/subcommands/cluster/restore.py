@@ -35,11 +35,12 @@ from kvorum.ctl.subcommands.cluster.restore_revocations import (
     revoke_in_cluster,
     revoke_in_keyspace,
 )
+from kvorum.ctl.subcommands.cluster.restore_settings import EXPECTS_BACKUP, compare_settings
 from kvorum.ctl.subcommands.cluster.restore_source import Contents, Snapshot, open_source
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.errors import MEMBER_WAITING, Code
 from kvorum.pb.join_pb2 import RestorePlan, RestoreRequest, RestoreResponse, UploadRequest
-from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Description, RestoreRecord
+from kvorum.pb.operator_pb2 import CatalogEntry, ClusterSettings, Description, RestoreRecord, SourceRecord
 from kvorum.pb.rpc_pb2 import AlarmType, Member, MemberListRequest
 from kvorum.tools.replication import recovery
 from kvorum.tools.replication.standby import results
@@ -129,6 +130,7 @@ async def restore(context: OperatorContext) -> None:
     async with open_source(flags) as source:
         source_id = sha256(source.identity() + bytes([flags["replica"], flags["keep-revision"]])).digest()
         is_new = False
+        recorded = SourceRecord()
         try:
             candidates = await waiting.require_empty()
             async with source.open() as snapshot:
@@ -141,6 +143,7 @@ async def restore(context: OperatorContext) -> None:
                 await _confirm_omissions(context, snapshot.omissions)
                 await _confirm_contents(context, contents)
                 is_new = True
+                recorded = contents.source
                 await waiting.restore(snapshot, plan)
         except ClusterRuns:
             pass  # `_require_source` checks whether this restore has created it
@@ -161,7 +164,10 @@ async def restore(context: OperatorContext) -> None:
     if "" in newest:
         revocations += await release_names(context, newest[""].released)
         revocations += await revoke_in_cluster(context, newest[""].users.identities)
-    _show(context, cluster, members, activated, revocations, is_new)
+    differences = await compare_settings(context.keyspaces.connection, members, recorded)
+    _show(context, cluster, members, activated, revocations, differences, is_new)
+    if recorded.expects_backup and not flags["replica"]:
+        log.info(EXPECTS_BACKUP)
 
 
 def _warn_of_wrong_clock(revision: int, plan: RestorePlan) -> None:
@@ -349,6 +355,7 @@ def _show(
     members: Sequence[Member],
     activated: Sequence[CatalogEntry],
     revocations: Sequence[Outcome],
+    differences: Sequence[str],
     is_new: bool,
 ) -> None:
     names = sorted(member.name for member in members)
@@ -362,7 +369,7 @@ def _show(
     if activated:
         text += f"Activated {len(activated)} of its keyspaces\n"
     text += "".join(f"{outcome}\n" for outcome in revocations if not outcome.error)
-    warnings = [*_warnings(cluster), *(str(outcome) for outcome in revocations if outcome.error)]
+    warnings = [*_warnings(cluster), *differences, *(str(outcome) for outcome in revocations if outcome.error)]
     for warning in warnings:
         log.warn(f"Warning: {warning}.")
     fields = {"cluster_id": cluster_id, "members": names, "created": is_new, "revision": cluster.header.revision}

@@ -15,14 +15,14 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, format_o
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.etcd_files.checksum import verify_checksum
-from kvorum.base.etcd_files.contents import CATALOG_BUCKET, CATALOG_ENTRY, V2_BUCKET, named_keyspaces
+from kvorum.base.etcd_files.contents import CATALOG_BUCKET, CATALOG_ENTRY, V2_BUCKET, named_keyspaces, read_source
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.times import format_time
 from kvorum.ctl.admin.backups import log_warnings, open_backup, target_of, write_interruptibly
 from kvorum.ctl.stderr import log
 from kvorum.pb.backup_pb2 import Timeline
-from kvorum.pb.operator_pb2 import CatalogEntry, RestoreRecord
+from kvorum.pb.operator_pb2 import CatalogEntry, RestoreRecord, SourceRecord
 from kvorum.tools.backup.export import moment_ms, replay_cluster
 from kvorum.tools.backup.interfaces import Damage
 from kvorum.tools.backup.layout import keyspace_label
@@ -38,6 +38,7 @@ class Contents(NamedTuple):
     has_auth: bool
     has_v2: bool
     is_from_etcd: bool
+    source: SourceRecord
 
 
 class Snapshot:
@@ -70,8 +71,10 @@ class Snapshot:
                 with ProgressBar("checking", self.size_bytes) as progress:
                     verify_checksum(self._file.fileno(), progress.advance)
             file = BackupDatabase(self._file.fileno())
-            default = CatalogEntry.FromString(dict(file.rows(CATALOG_BUCKET)).get(CATALOG_ENTRY, b""))
+            catalog = dict(file.rows(CATALOG_BUCKET))
+            default = CatalogEntry.FromString(catalog.get(CATALOG_ENTRY, b""))
             return Contents(
+                source=read_source(catalog),
                 has_auth=dict(file.rows(b"auth")).get(b"authEnabled") == b"\1",
                 is_from_etcd=any(True for _ in file.rows(b"members")),
                 has_v2=V2_BUCKET in file.buckets,

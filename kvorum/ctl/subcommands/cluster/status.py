@@ -20,10 +20,12 @@ from kvorum.ctl.settings import reject_keyspace
 from kvorum.ctl.tls_hints import tls_hint
 from kvorum.server.status.ages import format_age, format_time_left
 from kvorum.server.status.facts import Facts
+from kvorum.server.status.readiness import Verdict
 from kvorum.server.status.summary import Cluster
 
 HEADINGS: Final = ("member", "ID", "endpoint", "role", "lag", "release", "fsync", "quota use")
 PROXY_HEADINGS: Final = ("proxy", "address", "release", "clients", "certificate expires", "health")
+QUESTION_WIDTH: Final = 21
 
 
 def status(invocation: Invocation) -> int:
@@ -68,13 +70,11 @@ def format_summary(summary: dict[str, Any], width: int, session: Session) -> str
     lines = [summary["headline"]]
     if summary["state"]:  # otherwise no member has responded
         expiry_s = summary["certificates_expire_in_s"]
-        backup = summary["backup"]
         lines += [
             f"State: {summary['state']}",
             f"Repairs: {', '.join('{peer_url} ({step})'.format(**repair) for repair in summary['repairs']) or 'none'}",
             f"Alarms: {', '.join(sorted({alarm['type'] for alarm in summary['alarms']})) or 'none'}",
             f"Certificates: {'none reported' if expiry_s is None else _format_expiry(expiry_s)}",
-            f"Backup: {_format_backup(backup) if backup else 'none reported'}",
         ]
     if settings := summary.get("settings"):
         labels = {QUOTA: "quota", RETENTION: "retention"}
@@ -84,8 +84,11 @@ def format_summary(summary: dict[str, Any], width: int, session: Session) -> str
     if keyspaces := summary.get("keyspaces"):
         lines.append(f"Keyspaces: {', '.join(f'{count} {state}' for state, count in keyspaces.items())}")
     is_partial = any(fact.startswith(MISSING_METRICS) for fact in summary["missing"])
+    answers = summary["readiness"].values()
+    is_partial |= any(answer["answer"] == Verdict.UNKNOWN for answer in answers)
     verdict = "The available facts show no problem." if is_partial else "All is well."
     lines += [f"Not available: {fact}" for fact in summary["missing"]]
+    lines += ["", *(f"{answer['question'] + ':':<{QUESTION_WIDTH}}{answer['text']}" for answer in answers)]
     # A keyspace whose clients compact has this notice for good, so it does not replace the verdict.
     is_well = all(
         one["kind"] == "keyspaces_no_retention" for one in (*summary["problems"], *summary.get("notices", ()))
@@ -114,10 +117,6 @@ def _proxy_row(proxy: dict[str, Any]) -> list[str]:
 
 def _format_expiry(expiry_s: float) -> str:
     return f"the first expires in {format_age(expiry_s)}" if expiry_s > 0 else "one has expired or is unusable"
-
-
-def _format_backup(backup: dict[str, Any]) -> str:
-    return "nothing is restorable yet" if backup["age_s"] is None else f"{format_age(backup['age_s'])} old"
 
 
 def _format_problems(summary: dict[str, Any]) -> str:

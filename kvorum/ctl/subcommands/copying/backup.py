@@ -31,6 +31,7 @@ from kvorum.ctl.admin.backups import (
     open_objects,
     read_follow_flags,
     target_of,
+    verify_interval_ms,
     write_interruptibly,
 )
 from kvorum.ctl.context import EXIT_RESEED, WATCH_WINDOW_BYTES, OperatorContext, now_ms, operator_command, show_status
@@ -38,6 +39,7 @@ from kvorum.ctl.flags import DEFAULT_KEYSPACE
 from kvorum.ctl.session import Session, argument_bytes, create_client
 from kvorum.ctl.settings import reject_keyspace, tls_of
 from kvorum.ctl.stderr import log
+from kvorum.ctl.subcommands.copying.own_verification import verify_newest
 from kvorum.ctl.subcommands.copying.renewed_certificate import watch_certificate
 from kvorum.ctl.text import backup_reports as reports
 from kvorum.errors import Code
@@ -50,6 +52,7 @@ from kvorum.tools.backup.interfaces import BackupError, StoreUnavailable, WrongB
 from kvorum.tools.backup.layout import keyspace_label
 from kvorum.tools.backup.observer import LIST_LEASES_S
 from kvorum.tools.backup.reader import Backup, Omission, Target
+from kvorum.tools.backup.verification import Schedule
 from kvorum.tools.backup.verify import verify as verify_backup
 from kvorum.tools.backup.writer import TakeoverRule
 from kvorum.tools.source.interfaces import Connection, ReplicationError
@@ -76,6 +79,9 @@ async def follow(context: OperatorContext) -> None:
     except BackupError as error:  # a service manager must not retry an invalid setting for ever
         raise CommandFailed(str(error), 1 if isinstance(error, StoreUnavailable) else EXIT_BAD_ARGUMENTS) from None
 
+    verify_ms = verify_interval_ms(flags)
+    schedule = Schedule(verify_ms, partial(verify_newest, flags, objects)) if verify_ms else None
+
     def new_backup(may_take_over: TakeoverRule) -> ContinuousBackup:
         return ContinuousBackup(
             session.cluster_client_kwargs["endpoints"],
@@ -88,6 +94,7 @@ async def follow(context: OperatorContext) -> None:
             grace_ms=GRACE_MS,
             name=escape(argument_bytes(flags["instance"])),
             may_take_over=may_take_over,
+            verification=schedule,
         )
 
     instance = Instance(new_backup, objects)
@@ -175,7 +182,8 @@ async def verify(session: Session, backup: Backup) -> None:
     with ProgressBar("verifying", 0) as progress:
         backup.on_read = progress.advance
         try:
-            verdicts = await verify_backup(backup, _selected_names(session, backup), None)
+            names = _selected_names(session, backup)
+            verdicts = await verify_backup(backup, names, None, only_newest=session.flags["newest"])
         except WrongKey as error:
             raise CommandFailed(f"cannot verify the backup: {error}") from None
     warnings = log_warnings(backup.warnings())

@@ -34,6 +34,7 @@ BACKUP: Final = Command(
             text("to", "Location of the backup: a directory, or s3://BUCKET/PREFIX (required)."),
             text("retention", "Period that stays restorable, such as 36h or 30d.", "7d"),
             text("commit-interval", "Time between uploads of changes; a longer one costs fewer requests.", "400ms"),
+            text("verify-interval", "Time between runs of `backup verify --newest`, such as 24h; 0 for none.", "0"),
             text("confirm-source", "Token from the backup's message that accepts a source it could not recognize."),
             text("instance", "Unique name among several processes that share the backup: one writes, the others wait."),
             text("listen-metrics", "HOST:PORT on which to serve Prometheus metrics and /readyz."),
@@ -48,6 +49,7 @@ BACKUP: Final = Command(
             "verify",
             "Replay the backup, and compare it with the source's recorded hashes.",
             FROM_URL,
+            switch("newest", "Verify only the newest base and the later changes."),
             long_help="Exits with 1 if an object is missing or damaged, or a hash differs.",
         ),
         _backup(

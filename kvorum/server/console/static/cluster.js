@@ -4,7 +4,7 @@ import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
 import { proxyTable } from "/console/clients.js";
 import { ask, button, fill, h, say } from "/console/dom.js";
-import { backupBanner, banner, duration } from "/console/keyspace.js";
+import { banner, duration } from "/console/keyspace.js";
 import { plot } from "/console/plots.js";
 
 const EVERY_MS = 5000;
@@ -49,7 +49,6 @@ export async function open(main, signal) {
       members.every((one) => one.error !== null) && summary(cluster.summary, partial.length > 0),
       banner(answering),
       partial.length > 0 && h("p", { className: "notice" }, `Only the basic status of ${partial.join(", ")} is shown. Plots, disk latency, certificates, proxies and backups need a kvorum member with the console enabled.`),
-      backupBanner(answering.filter((one) => !one.partial)),
       h(
         "div",
         { className: "scroll" },
@@ -108,9 +107,19 @@ export async function open(main, signal) {
   }
 
   /** The member computes the summary, with the same code as `kvorumctl cluster status`. */
-  function summary({ healthy, headline, problems, notices = [], certificates_expire_in_s: expiry }, isPartial) {
+  function summary({ healthy, headline, readiness, problems, notices = [], certificates_expire_in_s: expiry }, isPartial) {
     const certificates = expiry > 0 ? ` The first certificate expires in ${duration(expiry)}.` : "";
-    return [h("p", { className: "notice" }, healthy && !isPartial && !notices.length && h("strong", {}, "All is well. "), headline, certificates), ...[...problems, ...notices].map(problem)];
+    const answers = Object.values(readiness);
+    const isWell = healthy && !isPartial && !notices.length && answers.every((one) => one.answer !== "unknown");
+    return [
+      h("p", { className: "notice" }, isWell && h("strong", {}, "All is well. "), headline, certificates),
+      h("div", { className: "notice" }, answers.map((one) => h("div", {}, h("strong", {}, `${one.question}: `), withCode(one.text)))),
+      ...[...problems, ...notices].map(problem),
+    ];
+  }
+
+  function withCode(text) {
+    return text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
   }
 
   function problem({ kind, text, next_step: nextStep, member_id: id, alarm }) {
@@ -123,7 +132,7 @@ export async function open(main, signal) {
       { className: SEVERE.includes(kind) ? "alarm" : "alarm mild" },
       h("strong", {}, `${text}.`),
       " ",
-      nextStep.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part)),
+      withCode(nextStep),
       alarm && [" ", button("Disarm", disarm, { "data-act": `alarm-${alarm}` })],
     );
   }

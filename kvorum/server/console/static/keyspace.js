@@ -1,4 +1,4 @@
-// Describes a cluster's replication and its continuous backup. The summary reports their problems.
+// Describes a cluster's replication. The summary reports its problems.
 
 import { count } from "/console/bytes.js";
 import { h } from "/console/dom.js";
@@ -31,18 +31,6 @@ export function banner(members) {
     ` ${STATES[state]}`,
     state === "replica" && h("div", {}, `Lag: ${caughtUp || lag ? `${count(lag)} revision${lag === 1 ? "" : "s"}` : "unknown"}. Last caught up: ${ago(caughtUp)}. Hash verified: ${ago(verified)}.`),
     error && h("div", {}, `Replication has stopped: ${error}`),
-  );
-}
-
-/** The age of the newest restorable moment, from the latest report to any member. Members age a report as they hold it. */
-export function backupBanner(members) {
-  const [backup] = members.flatMap((one) => one.backup ?? []).sort((one, other) => one.reported_s_ago - other.reported_s_ago);
-  if (!backup) return members.length > 0 && h("p", { className: "empty" }, "No continuous backup has reported to the responding members since they started.");
-  return h(
-    "div",
-    { className: "notice" },
-    h("strong", {}, "Continuous backup."),
-    backup.age_s === null ? " Nothing is restorable until the first base snapshot is uploaded." : ` The newest restorable moment is ${duration(backup.age_s)} old.`,
   );
 }
 

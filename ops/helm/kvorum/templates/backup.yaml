@@ -27,6 +27,7 @@ spec:
           args:
             - {{ printf "--to=%s" .Values.backup.url | quote }}
             - --listen-metrics=0.0.0.0:2381
+            - --verify-interval=24h
             {{- if .Values.backup.keySecret }}
             - --encryption-key-file=/keys/keys
             {{- end }}

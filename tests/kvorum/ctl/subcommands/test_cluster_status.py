@@ -82,6 +82,7 @@ def test_status_of_etcd_and_invalid_arguments():
         (member,) = json.loads(result.out)["members"]
         assert (result.status, member["role"], member["release"][:6]) == (0, "leader", "API 3.")
         assert member["fsync_ms"] is not None and member["quota_bytes"] == 2 << 30
+        assert [one["answer"] for one in json.loads(result.out)["readiness"].values()] == ["no", "no", "unknown"]
         for flag, status in (("--can-stop=m1", 1), ("--can-stop=m2", 128), ("--can-stop=", 128), ("--keyspace=a", 128)):
             assert ctl(server, f"cluster status {flag}").status == status
 
@@ -108,6 +109,12 @@ def test_status_follows_a_secure_cluster_from_waiting_to_healthy_to_a_lost_quoru
         cluster.client.enable_auth()
         wait_for(lambda: "3 of 3 voters are healthy: 1 more may fail." in status().out)
         wait_for(lambda: status(f"--can-stop={second.name}").status == 0)
+        cluster.client.add_user("viewer", "secret")
+
+        def answers(flags):
+            return [one["answer"] for one in json.loads(status(f"{flags} -w json").out)["readiness"].values()]
+
+        wait_for(lambda: answers("") == answers("--user=viewer:secret") == ["yes", "yes", "no"])
 
         third.kill()
         wait_for(lambda: status(f"--can-stop={third.name}").status == 0)

@@ -14,6 +14,7 @@ from kvorum.pb.operator_pb2 import Settings
 from tests.commands import kvorumctl_command
 from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start_in_process
+from tests.status import findings
 from tests.waiting import DEADLINE_S, wait_for
 
 DAY_S = 86400
@@ -144,7 +145,7 @@ def test_eight_parallel_revocations_all_succeed(run, server):
 @pytest.mark.slow
 def test_keyspace_without_a_retention_gets_a_warning_and_a_notice(run):
     def notices():
-        return " ".join(one["text"] for one in json.loads(run("cluster status -w json").out)["notices"])
+        return " ".join(one["text"] for one in findings(json.loads(run("cluster status -w json").out)))
 
     advice = run("keyspace create growing").errors.split("`")[1]
     wait_for(lambda: notices().endswith(": growing"))

@@ -27,6 +27,7 @@ from tests.kvorum.tools.backup.live import running
 from tests.node.join.machines import machines
 from tests.ops.restoring import restored
 from tests.servers import start_kvorum
+from tests.status import findings, is_well
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -46,21 +47,23 @@ class Operator:
     def in_background(self, line):
         return running(commands.kvorumctl_command(self._server, line))
 
+    def summary(self):
+        return json.loads(self.attempt("cluster status -w json").out)
+
     def findings(self):
-        summary = json.loads(self.attempt("cluster status -w json").out)
-        return {one["kind"]: one for one in summary["problems"] + summary.get("notices", [])}
+        return {one["kind"]: one for one in findings(self.summary())}
 
     def advice(self, kind, **placeholders):
         """Waits for a problem or notice, and returns the commands of its next step."""
         found = {}
         wait_for(lambda: found.update(self.findings()) or kind in found)
-        assert "All is well" not in self.attempt("cluster status").out
+        assert not is_well(self.summary())
         lines = re.findall("`kvorumctl (.*?)`", found[kind]["next_step"])
         return [re.sub("[A-Z]{3,}", lambda match: placeholders[match[0]], line) for line in lines]
 
     def wait_until_well(self):
         try:
-            wait_for(lambda: "All is well" in self.attempt("cluster status").out)
+            wait_for(lambda: is_well(self.summary()))
         except TimeoutError:
             raise AssertionError(self.findings()) from None
 
@@ -87,7 +90,7 @@ def test_only_keyspaces_that_a_restore_has_retired_are_reported_and_promoted(tmp
             operator.run(f"replica promote {flags} --yes", 128)
         assert [operator.names(f"{promote} --yes") for _ in range(2)] == [["alpha", "beta"], []]
         operator.run("--keyspace=alpha put k v")
-        assert re.search("Keyspaces: 2 active, 2 retired\n.*All is well", operator.run("cluster status"), re.DOTALL)
+        assert "Keyspaces: 2 active, 2 retired\n" in operator.run("cluster status") and is_well(operator.summary())
 
         flags = server.flags
         for extra in ({"force-new-cluster": "true"}, {}):

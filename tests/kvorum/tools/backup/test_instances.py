@@ -1,7 +1,6 @@
 """Several instances of `backup follow` with one store, on virtual time."""
 
 import asyncio
-import functools
 
 import pytest
 
@@ -10,24 +9,20 @@ from kvorum.tools.backup.instances import POLL_S, State, obstacle
 from kvorum.tools.backup.interfaces import BackupError
 from kvorum.tools.backup.reader import Target
 from kvorum.tools.backup.stores.keys import Keys
-from tests.kvorum.tools.backup.world import DAY_MS, BackupWorld, Follow, assert_is_current, following, load
-from tests.kvorum.tools.replication.world import simulated_runner
+from tests.kvorum.tools.backup.world import (
+    DAY_MS,
+    BackupWorld,
+    Follow,
+    assert_is_current,
+    following,
+    load,
+    simulated_long,
+)
 
 pytestmark = pytest.mark.slow
 
 TAKEOVER_S = 60 + 2 * POLL_S + 3
 OLD_KEY, NEW_KEY = b"o" * 32, b"n" * 32
-
-
-def simulated(test):
-    """These need more virtual time than the usual limit."""
-
-    @functools.wraps(test)
-    def run(**arguments):
-        with simulated_runner() as runner:
-            runner.run(asyncio.wait_for(test(**arguments), 900))
-
-    return run
 
 
 def writers(*instances):
@@ -36,7 +31,7 @@ def writers(*instances):
     return [one for one in instances if one.follower.writer is not None]
 
 
-@simulated
+@simulated_long
 async def test_one_waiting_instance_takes_over_after_a_minute_and_loses_no_write(clusters, tmp_path):
     world = BackupWorld(clusters, "a")
     first = await following(world, name="first")
@@ -56,7 +51,7 @@ async def test_one_waiting_instance_takes_over_after_a_minute_and_loses_no_write
 
 
 @pytest.mark.parametrize("names", ["abc", "aa"])
-@simulated
+@simulated_long
 async def test_instances_that_start_together_settle_on_one_writer(clusters, names):
     world = BackupWorld(clusters)
     instances = [Follow(world, name=name) for name in names]
@@ -66,7 +61,7 @@ async def test_instances_that_start_together_settle_on_one_writer(clusters, name
     assert writers(*instances) == [writer]
 
 
-@simulated
+@simulated_long
 async def test_writer_that_was_cut_off_waits_when_it_returns_and_can_take_over_again(clusters, tmp_path):
     world = BackupWorld(clusters, "a")
     first, second = await following(world, name="first"), await following(world, name="second")
@@ -81,7 +76,7 @@ async def test_writer_that_was_cut_off_waits_when_it_returns_and_can_take_over_a
     await assert_is_current(world, tmp_path)
 
 
-@simulated
+@simulated_long
 async def test_slow_writer_has_three_of_its_own_commit_intervals(clusters):
     world = BackupWorld(clusters)
     slow, other = await following(world, name="slow", commit_s=100), await following(world, 250, name="other")
@@ -96,7 +91,7 @@ async def test_slow_writer_has_three_of_its_own_commit_intervals(clusters):
     ("change", "reason"),
     [({"retention_ms": DAY_MS - 1}, "--retention is shorter"), ({"keys": Keys((NEW_KEY, OLD_KEY))}, "encryption key")],
 )
-@simulated
+@simulated_long
 async def test_only_the_active_instance_may_shorten_the_retention_or_change_the_key(clusters, change, reason):
     world, settings = BackupWorld(clusters), {"keys": Keys((OLD_KEY,))}
     await (await following(world, name="first", **settings)).stop()
@@ -114,14 +109,14 @@ def test_longer_retention_and_a_writer_without_recorded_settings_are_no_obstacle
     assert obstacle(own, WriterSettings(retention_ms=1, key_id=b"k")) == obstacle(own, WriterSettings()) == ""
 
 
-@simulated
+@simulated_long
 async def test_process_without_a_name_takes_over_at_once_and_the_instance_waits(clusters):
     world = BackupWorld(clusters)
     named, plain = await following(world, name="first"), await following(world, TAKEOVER_S)
     assert writers(named, plain) == [plain]
 
 
-@simulated
+@simulated_long
 async def test_waiting_instance_starts_no_new_backup_in_an_emptied_location(clusters):
     world = BackupWorld(clusters)
     first, second = await following(world, name="first"), await following(world, name="second")
@@ -133,7 +128,7 @@ async def test_waiting_instance_starts_no_new_backup_in_an_emptied_location(clus
     assert not world.bucket.objects
 
 
-@simulated
+@simulated_long
 async def test_reconnection_leaves_no_gap(clusters, tmp_path):
     world = BackupWorld(clusters, "a")
     follow = await following(world)

@@ -6,7 +6,7 @@ import random
 from collections import defaultdict
 from contextlib import nullcontext, suppress
 from dataclasses import replace
-from functools import partial
+from functools import partial, wraps
 from math import inf
 from unittest.mock import patch
 
@@ -25,7 +25,7 @@ from kvorum.tools.source.interfaces import TransientError
 from tests.kvorum.tools.backup.snapshots import SourceRecord, live_keys, opened
 from tests.kvorum.tools.replication.fleet import KeyspaceWire, Scope, now
 from tests.kvorum.tools.replication.standby_world import StandbyWorld
-from tests.kvorum.tools.replication.world import Process
+from tests.kvorum.tools.replication.world import Process, simulated_runner
 from tests.node.apply.entries import random_request
 
 DAY_MS = 86_400_000
@@ -316,6 +316,17 @@ class Follow(Process):
         self.task.cancel()
         await asyncio.wait([self.task])
         assert self.task.cancelled()
+
+
+def simulated_long(test):
+    """For a test that needs more virtual time than the usual limit."""
+
+    @wraps(test)
+    def run(**arguments):
+        with simulated_runner() as runner:
+            runner.run(asyncio.wait_for(test(**arguments), 900))
+
+    return run
 
 
 async def following(world, wait_s=2, **options):

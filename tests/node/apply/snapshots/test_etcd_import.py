@@ -3,6 +3,7 @@
 import io
 import tempfile
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 from kvorum.base.etcd_files.page import CorruptFile
 from kvorum.base.etcd_files.reader import BackupDatabase
 from kvorum.base.etcd_files.writer import Row, write_database
+from kvorum.node.apply.machine import backup_expectation
 from kvorum.node.apply.machine.lessor import Lessor
 from kvorum.node.apply.mvcc.database import Cursor, Database
 from kvorum.node.apply.mvcc.message import encode_key_value, encode_tombstone
@@ -120,6 +122,19 @@ def test_leases_round_trip_through_import_and_export(tmp_path: Path) -> None:
     write_backup(str(tmp_path / "db"), str(tmp_path / "file"))
     with (tmp_path / "file").open("rb") as file:
         assert list(BackupDatabase(file.fileno()).rows(b"lease")) == leases
+
+
+@pytest.mark.parametrize(("replica_cluster", "is_expected"), [(0, True), (7, False)])
+def test_expectation_of_a_backup_reaches_a_restored_cluster_but_no_standby(tmp_path, replica_cluster, is_expected):
+    import_file(content([VALID_ROW]), tmp_path / "source")
+    with closing(Database(str(tmp_path / "source"))) as source:
+        source.pending[backup_expectation.ROW] = backup_expectation.EXPECTED
+        source.commit(source.position)
+        source.flush()
+    write_backup(str(tmp_path / "source"), str(tmp_path / "file"))
+    with (tmp_path / "file").open("rb") as file, closing(Database(str(tmp_path / "db"))) as database:
+        EtcdImport(BackupDatabase(file.fileno()), database, replica_cluster).run(0, (), Cursor(1))
+        assert (database.get(backup_expectation.ROW) is not None) == is_expected
 
 
 def test_alarms_are_imported_and_malformed_alarm_is_rejected(tmp_path: Path) -> None:
