@@ -509,7 +509,9 @@ def test_alarm_in_the_summary_can_be_disarmed(page):
 )
 def test_backup_age_comes_from_the_latest_report(page, reports, text, is_alarm):
     backups = [report and {"age_s": report[0], "reported_s_ago": report[1]} for report in reports]
-    members = [member(name, leader="a", backup=backup) for name, backup in zip("abc", backups, strict=True)]
+    members = [
+        member(name, leader="a", release="1.0", backup=backup) for name, backup in zip("abc", backups, strict=True)
+    ]
     serve_cluster(page, "a", members)
     page.goto("#/cluster")
     page.get_by_text(text).wait_for()
