@@ -172,6 +172,17 @@ class V2Proxy(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
+class PeerSecret:
+    """Settings of --peer-secret. While a running cluster adopts it, the operator's peer files stay in use beside it."""
+
+    file: str
+    previous_ca_file: str = ""
+    """The --peer-trusted-ca-file, whose CAs the member trusts beside the secret's."""
+    supplies_certificate: bool = True
+    """False while the member presents its --peer-cert-file."""
+
+
+@dataclass(frozen=True, slots=True)
 class Join:
     """Settings of --join."""
 
@@ -184,6 +195,13 @@ class Join:
     """Hosts that the certificates from the cluster secret name besides those of the member's URLs."""
     restore_allowed_cn: str = ""
     """The client besides root that may restore a cluster; "" for none. A waiting member has no users to consult."""
+    peer_secret: PeerSecret | None = None
+    """A secret from which the member issues only the files of `peer_tls`."""
+
+    @property
+    def issuing_file(self) -> str:
+        """The secret from which the member issues any certificates; "" for none."""
+        return self.peer_secret.file if self.peer_secret else self.secret_file
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""Issues and renews a member's certificates from --cluster-secret. The member's processes reload them.
+"""Issues and renews a member's certificates from --cluster-secret or --peer-secret. Its processes reload them.
 
 A stamp file records when the files were issued, and a digest of them, the secret and the hosts. So the supervisor
 can tell whether they are due without parsing them, and only a short-lived subprocess loads the X.509 library.
@@ -7,6 +7,7 @@ can tell whether they are due without parsing them, and only a short-lived subpr
 import hashlib
 import json
 import os
+import ssl
 import subprocess
 import sys
 import time
@@ -20,6 +21,7 @@ from kvorum.base.runtime.exit import StartFailed
 from kvorum.base.runtime.pinned_code import bootstrap_code, pinned_fds
 from kvorum.base.telemetry.log_interface import Log
 from kvorum.base.wire.tls import UnusableFile
+from kvorum.base.wire.tls.pem import certificates_in
 from kvorum.node.config import Config
 from kvorum.node.datadir import DataDirError, write_durably
 
@@ -32,17 +34,21 @@ ISSUE_TIMEOUT_S: Final = 30.0
 SECRET_MAX_BYTES: Final = 64 * 1024
 
 FILES: Final = ("client-ca.pem", "peer-ca.pem", "client.pem", "peer.pem")
+PEER_FILES: Final = ("peer-ca.pem", "peer.pem")
 STAMP_FILE: Final = "issued"
+_PREVIOUS_CAS: Final = "The CAs of --peer-trusted-ca-file:\n"
 
-Issuer = Callable[[bytes, Sequence[str], float, float], dict[str, str]]
+Issuer = Callable[[bytes, Sequence[str], float, float, str], dict[str, str]]
 """As `kvorum.base.net.cluster_secret.member_files`, but raises UnusableFile for a bad secret, or StartFailed."""
 
 
-def issue_in_subprocess(secret: bytes, hosts: Sequence[str], now_s: float, validity_s: float) -> dict[str, str]:
+def issue_in_subprocess(
+    secret: bytes, hosts: Sequence[str], now_s: float, validity_s: float, peer_name: str = ""
+) -> dict[str, str]:
     program = bootstrap_code() + "import runpy; runpy.run_module('kvorum.base.net.cluster_secret', run_name='__main__')"
     # The archive's Python must ignore the host's variables here too.
     options = ["-I" if sys.flags.isolated else "-P", *(["-B"] if sys.dont_write_bytecode else [])]
-    command = [sys.executable, *options, "-c", program, json.dumps([hosts, now_s, validity_s])]
+    command = [sys.executable, *options, "-c", program, json.dumps([hosts, now_s, validity_s, peer_name])]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     try:
         process = subprocess.run(
@@ -65,10 +71,12 @@ class SecretCertificates:
     def __init__(
         self, config: Config, log: Log, now: Callable[[], float] = time.time, issue: Issuer = issue_in_subprocess
     ) -> None:
-        assert config.join is not None and config.join.secret_file
-        self._secret_file = Path(config.join.secret_file)
-        self._directory = Path(config.peer_tls.cert_file).parent
-        self._hosts = _hosts_of(config, config.join.certificate_hosts)
+        assert config.join is not None and config.join.issuing_file
+        self._config = config
+        self._secret_file = Path(config.join.issuing_file)
+        self._names = PEER_FILES if config.join.peer_secret else FILES
+        self._directory = Path(config.peer_tls.trusted_ca_file).parent
+        self._hosts = hosts_of(config)
         self._log = log
         self._now = now
         self._issue = issue
@@ -86,7 +94,7 @@ class SecretCertificates:
             self._replace_files(secret)
         except DataDirError as error:
             # A member must start on a full disk. `renew` tries again while it runs.
-            if not all(map(self._read, FILES)):
+            if not all(map(self._read, self._names)) or self._trusts_other_cas():
                 raise
             self._log_failure(error)
 
@@ -116,18 +124,24 @@ class SecretCertificates:
 
     def _is_due(self, secret: bytes) -> bool:
         issued_s, _, digest = self._read(STAMP_FILE).partition(b" ")
-        if digest != self._digest(secret, issued_s):
+        if digest != self._digest(secret, issued_s) or self._trusts_other_cas():
             return True
         return not -CLOCK_SETBACK_S <= self._now() - int(issued_s) < RENEW_AFTER_S
 
+    def _trusts_other_cas(self) -> bool:
+        """Whether --peer-trusted-ca-file has changed since the bundle was issued. Raises UnusableFile."""
+        _, heading, cas = self._read("peer-ca.pem").decode("latin-1").partition(_PREVIOUS_CAS)
+        return heading + cas != read_previous_cas(self._config)
+
     def _replace_files(self, secret: bytes) -> None:
         now_s = int(self._now())
+        previous_cas = read_previous_cas(self._config)
         try:
-            files = self._issue(secret, self._hosts, now_s, VALIDITY_S)
+            files = self._issue(secret, self._hosts, now_s, VALIDITY_S, peer_common_name(self._config))
         except UnusableFile as error:
             raise self._unusable(str(error)) from None
         old_cas, new_cas = (
-            _split_bundle(self._read("peer-ca.pem").decode("latin-1")),
+            _split_bundle(self._read("peer-ca.pem").decode("latin-1").partition(_PREVIOUS_CAS)[0]),
             _split_bundle(files["peer-ca.pem"]),
         )
         try:
@@ -136,7 +150,8 @@ class SecretCertificates:
                 sync_entry(directory)
         except OSError as error:
             raise DataDirError(f"cannot write to data directory: {error}") from None
-        for name in FILES:
+        files = files | {"peer-ca.pem": files["peer-ca.pem"] + previous_cas}
+        for name in self._names:
             write_durably(self._directory / name, files[name].encode())
         issued_s = b"%d" % now_s
         write_durably(self._directory / STAMP_FILE, issued_s + b" " + self._digest(secret, issued_s))
@@ -153,7 +168,8 @@ class SecretCertificates:
             )
 
     def _digest(self, secret: bytes, issued_s: bytes) -> bytes:
-        parts = [secret, issued_s, " ".join(self._hosts).encode(errors="replace"), *map(self._read, FILES)]
+        subject = " ".join(filter(None, (*self._hosts, peer_common_name(self._config))))
+        parts = [secret, issued_s, subject.encode(errors="replace"), *map(self._read, self._names)]
         return hashlib.sha256(b"\0".join(parts)).hexdigest().encode()
 
     def _read(self, name: str) -> bytes:
@@ -172,8 +188,30 @@ class SecretCertificates:
         self._failure = str(error)
 
 
-def _hosts_of(config: Config, more_hosts: Sequence[str]) -> list[str]:
+def read_previous_cas(config: Config) -> str:
+    """The end of the peers' CA bundle, with the CAs that they trust beside --peer-secret. Raises UnusableFile."""
+    secret = config.join.peer_secret if config.join else None
+    if secret is None or not secret.previous_ca_file:
+        return ""
+    try:
+        certificates = certificates_in(Path(secret.previous_ca_file).read_bytes())
+    except (OSError, ValueError) as error:
+        raise UnusableFile(f"cannot use --peer-trusted-ca-file {secret.previous_ca_file}: {error}") from None
+    return _PREVIOUS_CAS + "".join(map(ssl.DER_cert_to_PEM_cert, certificates))
+
+
+def peer_common_name(config: Config) -> str:
+    """With --peer-secret, a name that passes --peer-cert-allowed-cn, which protects the port beside a previous CA."""
+    has_peer_secret = config.join is not None and config.join.peer_secret is not None
+    return min(config.peer_tls.allowed_cns, default="") if has_peer_secret else ""
+
+
+def hosts_of(config: Config) -> list[str]:
     """The names and addresses at which clients and peers may reach this member."""
+    assert config.join is not None
+    more_hosts = list(config.join.certificate_hosts)
+    if config.join.peer_secret:
+        more_hosts += config.peer_tls.allowed_hostnames
     urls: tuple[Url, ...] = (
         *config.advertise_client_urls,
         *config.initial_advertise_peer_urls,

@@ -61,7 +61,7 @@ def requires_certificates(tls: ListenerTls) -> bool:
 def prepare(config: Config, log: Logger) -> None:
     """Issues the member's own certificates if configured, and validates all TLS files before any child starts. Raises
     UnusableFile, and with a cluster secret also StartFailed and DataDirError."""
-    if config.join and config.join.secret_file:
+    if config.join and config.join.issuing_file:
         from kvorum.node.secret_certificates import SecretCertificates  # lazy: only these members need it
 
         SecretCertificates(config, log).prepare()
@@ -90,7 +90,7 @@ def prepare(config: Config, log: Logger) -> None:
 def certificate_renewal(config: Config, log: Logger) -> Callable[[], None]:
     """A function to call about once a second, which renews the certificates of --cluster-secret when they are due or
     the secret has changed. It logs failures, and blocks only for the subprocess of a renewal."""
-    if not (config.join and config.join.secret_file):
+    if not (config.join and config.join.issuing_file):
         return lambda: None
     from kvorum.node.secret_certificates import SecretCertificates  # lazy: only these members need it
 

@@ -30,7 +30,7 @@ from kvorum.ctl.settings import reject_unused_tls, tls_of
 from kvorum.ctl.slips import value_warnings
 from kvorum.gateway import command as gateway_command
 from kvorum.gateway import config as gateway
-from kvorum.install import own_host, ports, proxy_credentials, server_file
+from kvorum.install import own_host, peer_secret, ports, proxy_credentials, server_file
 from kvorum.install.env_file import split_words
 from kvorum.install.interfaces import Findings, Handshakes, Values
 from kvorum.install.layout import BACKUP, GATEWAY, MEMBER, PROXY, REPLICA, SNAPSHOT, Role
@@ -117,7 +117,8 @@ def _check_member_tls(config: Config, log: Logger) -> None:
     if config.peer_tls.auto:
         no_files = {"cert_file": "", "key_file": "", "client_cert_file": "", "client_key_file": ""}
         config = replace(config, peer_tls=replace(config.peer_tls, auto=False, **no_files))  # type: ignore[arg-type]
-    tls.prepare(config, log)
+    with peer_secret.temporary_files(config) as with_files:
+        tls.prepare(with_files, log)
 
 
 def _check_token_keys(config: Config, log: Logger) -> list[str]:

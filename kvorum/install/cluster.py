@@ -22,7 +22,7 @@ from kvorum.ctl.admin.survey import Survey, survey
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session, create_client
 from kvorum.errors import Code
-from kvorum.install import credentials, env_file, own_files, steps
+from kvorum.install import credentials, env_file, own_files, peer_secret, steps
 from kvorum.install.interfaces import Peers
 from kvorum.install.safety import Cause, Obstacle, advice, go_back_advice, stop_obstacle
 from kvorum.node import tls
@@ -100,8 +100,8 @@ def query_peers(config: Config) -> Peers:
     own = [*map(str, config.initial_advertise_peer_urls)]
     urls = list(dict.fromkeys([*own, *_listed_peers(config)]))
     try:
-        with _temporary_credentials(config) as directory:
-            files = _peer_tls(config, directory)
+        with _temporary_credentials(config) as directory, peer_secret.temporary_files(config) as with_files:
+            files = _peer_tls(with_files, directory)
             grpc = tls.client_context(files)
             http = tls.client_context(files)
     except (OSError, CommandFailed) as error:  # With --peer-auto-tls, the files exist only after the first start.

@@ -16,6 +16,7 @@ from kvorum.install import (
     mistakes,
     new_cluster,
     own_files,
+    peer_secret,
     sandbox,
 )
 from kvorum.install.changes import Changes
@@ -60,6 +61,7 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
     mistakes.report(changes, findings.mistakes, accepted, values)
     peers = Peers() if request.replaces_etcd else machine.peers(running if has_data(machine, running) else config)
     _check_recovery(running, config, given, peers)
+    peer_secret.check_stage(machine, running, config)
     _check_data_is_kept(machine, running, config, given)
 
     placed = _place_inputs(changes, request, unit, values, old)

@@ -24,7 +24,7 @@ from kvorum.client import api
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.session import Session, create_client
 from kvorum.errors import USER_NOT_FOUND, Code
-from kvorum.install import etcd_data, etcd_settings, etcd_unit, member_file
+from kvorum.install import etcd_data, etcd_settings, etcd_unit, member_file, peer_secret
 from kvorum.install.interfaces import Etcd, EtcdOptions, EtcdPeer, EtcdSurvey, Values
 from kvorum.install.own_files import client_files, verification_flags
 from kvorum.node import tls
@@ -65,7 +65,9 @@ def survey(options: EtcdOptions, given: Values, client: Values) -> EtcdSurvey:
     try:
         urls = values["initial-advertise-peer-urls"]
         config = _config({"join": urls, "advertise-client-urls": "http://localhost:2379", **effective, **given})
-        obstacles += _certificate_obstacles(config, client)
+        with peer_secret.temporary_files(config) as with_files:
+            obstacles += _certificate_obstacles(with_files, client)
+        warnings += peer_secret.offer(config)
         client |= verification_flags(config)
         cluster_id, members, version = _own_view(config)
         etcd = etcd._replace(version=version)
@@ -126,8 +128,9 @@ def _certificate_obstacles(config: Config, client: Values) -> Iterator[str]:
 
 
 def _peer_context(config: Config) -> ssl.SSLContext:
-    files = config.peer_tls
-    context = tls.client_context(replace(files, client_cert_file="", client_key_file="") if files.auto else files)
+    with peer_secret.temporary_files(config) as with_files:  # The others run etcd or a member, so it trusts both.
+        files = with_files.peer_tls
+        context = tls.client_context(replace(files, client_cert_file="", client_key_file="") if files.auto else files)
     context.set_alpn_protocols(["http/1.1"])
     return context
 

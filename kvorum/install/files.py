@@ -13,14 +13,19 @@ from kvorum.base.protocol.identities import CA_FILE, TENANT_CA_FILE
 from kvorum.install import etcd_disks, mounts
 from kvorum.install.changes import Changes
 from kvorum.install.interfaces import Values
-from kvorum.install.layout import BACKUP, BACKUP_KEYS, ETC, HIDDEN, MEMBER, ROLES, SECRET, Role, is_within
+from kvorum.install.layout import BACKUP, BACKUP_KEYS, ETC, HIDDEN, MEMBER, PEER_SECRET, ROLES, SECRET, Role, is_within
 from kvorum.install.steps import MakeDirectory, Own
 from kvorum.install.units import Outputs, Unit, quoted_path
 from kvorum.node.datadir import LOST_AND_FOUND
 from kvorum.tools.backup.stores.keys import parse_keys
 from kvorum.tools.backup.stores.urls import directory_of
 
-_SECRETS: Final = {"cluster-secret": SECRET, "encryption-key-file": BACKUP_KEYS, "credentials": ""}
+_SECRETS: Final = {
+    "cluster-secret": SECRET,
+    "peer-secret": PEER_SECRET,
+    "encryption-key-file": BACKUP_KEYS,
+    "credentials": "",
+}
 """These are copied even if the server could read them in place, where other users might do that too."""
 _OUTDATED: Final = "predates its rotation"
 _GROUP_ADVICE: Final = "To share it with another program, add its group to SupplementaryGroups= in a drop-in."

@@ -21,6 +21,7 @@ UNITS: Final = "/etc/systemd/system"
 
 ETC: Final = "/etc/kvorum"
 SECRET: Final = f"{ETC}/cluster.pem"
+PEER_SECRET: Final = f"{ETC}/peers.pem"
 BACKUP_KEYS: Final = f"{ETC}/backup.keys"
 ROOT_CREDENTIALS: Final = f"{ETC}/root"
 
@@ -116,7 +117,7 @@ MEMBER: Final = Role(
     settings_suffix="yaml",
     companions=(REPLICA, SNAPSHOT),
     inputs=(
-        *("cluster-secret", "client-crl-file", "peer-crl-file", *_MEMBER_TLS),
+        *("cluster-secret", "peer-secret", "client-crl-file", "peer-crl-file", *_MEMBER_TLS),
         *(f"peer-{name}" for name in _MEMBER_TLS),
         *(f"discovery-{name}" for name in _CLIENT_TLS),
     ),

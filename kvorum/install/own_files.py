@@ -85,8 +85,9 @@ def verification_flags(config: Config) -> dict[str, str]:
 
 def follow(changes: Changes, given: Values, client: Values, user: str) -> dict[str, str]:
     """Copies the given files, and returns the member's settings for them."""
-    sources = read_sources(changes)
-    files = {name: given[name] for name in MEMBER.inputs if given.get(name)}
+    sources = {name: path for name, path in read_sources(changes).items() if given.get(name) != ""}
+    # A secret is installed once, like the cluster secret, so that the operator can delete the original.
+    files = {name: given[name] for name in MEMBER.inputs if given.get(name) and name != "peer-secret"}
     auth_token = given.get("auth-token", "")
     token_keys = {f"jwt-{option}": path for option, path in TOKEN_KEY.findall(auth_token)}
     named = {**files, **token_keys, **(client if "cacert" in sources else client_files(client, given))}

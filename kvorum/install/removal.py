@@ -50,7 +50,7 @@ def _snapshots_use(changes: Changes, directory: str) -> bool:
 
 def _remains_of_member(changes: Changes, own_paths: Sequence[str]) -> Remains:
     config = member_file.parse(changes.read(MEMBER.settings_file) or b"").config
-    paths = [*own_paths, config.data_dir, config.wal_dir, layout.SECRET, layout.ROOT_CREDENTIALS]
+    paths = [*own_paths, config.data_dir, config.wal_dir, layout.SECRET, layout.PEER_SECRET, layout.ROOT_CREDENTIALS]
     if not any(_is_in_use(changes.machine, other) for other in (BACKUP, *MEMBER.companions)):
         paths += [BACKUP.files_dir, own_files.DIRECTORY]
     advice = []

@@ -11,6 +11,7 @@ from kvorum.install import (
     etcd_record,
     member_file,
     own_files,
+    peer_secret,
     plan,
     removal,
     renewal,
@@ -90,7 +91,8 @@ def install(changes: Changes, request: Request, options: EtcdOptions) -> None:
         user = installed_unit(changes, MEMBER).user if changes.read(MEMBER.unit_file) else MEMBER.user
         stopping = [fence, steps.RELOAD, steps.StopEtcd(etcd), steps.CopyEtcd(etcd, user)]
     is_installed = is_stopped and changes.read(MEMBER.settings_file)
-    given = request.given if is_installed else {**etcd.settings, **etcd.member_directories, **request.given}
+    settings = peer_secret.settings_from_etcd(etcd.settings, request.given)
+    given = request.given if is_installed else {**settings, **etcd.member_directories, **request.given}
     plan.install_role(changes, request._replace(given=given, replaces_etcd=True, before_start=stopping))
     changes.notes[-1] = (
         f"Next: run this on etcd's other machines. Then run `. {own_files.ROOT_ENV}` and "
@@ -188,7 +190,7 @@ def check_abort(machine: Machine, etcd: Etcd, *, withdraws: bool) -> None:
         raise CommandFailed("kvorum's cluster has been created, so etcd must not start again", hint=_ROLL_BACK)
     if machine.info(f"{etcd.member_dir}/{AGREED}"):
         config = member_file.parse(machine.read(MEMBER.settings_file) or b"").config
-        check_others(machine.query_others(config, etcd.cluster_id, withdraws=withdraws))
+        check_others(peer_secret.query_others(machine, config, etcd, withdraws=withdraws))
 
 
 def check_others(others: Mapping[str, EtcdPeer]) -> None:

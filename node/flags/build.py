@@ -22,6 +22,7 @@ from kvorum.node.config import (
     Join,
     ListenerTls,
     MetricsDetail,
+    PeerSecret,
     PeerTls,
     ProxyMode,
     TlsVersion,
@@ -31,7 +32,7 @@ from kvorum.node.flags import checks
 from kvorum.node.flags.auth_token import read_auth_token, read_bcrypt_cost
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.gates import GATES, SET_MEMBER_LOCAL_ADDRESS
-from kvorum.node.flags.join import listed_peer_urls, with_secret_files
+from kvorum.node.flags.join import listed_peer_urls, peer_secret_of, with_secret_files
 from kvorum.node.flags.log_rotation import read_rotation, unknown_settings
 from kvorum.node.flags.protections import CLIENT, PEER, check_protections
 from kvorum.node.flags.startup_log import DeferredLog, info, warning
@@ -127,6 +128,7 @@ def build_config(
     """
     name = values.text("name")
     data_dir = values.text("data-dir") or f"{name}.kvorum"
+    peer_secret = peer_secret_of(values.explicit)
     values = FlagValues(with_secret_files(values.explicit, data_dir))
     flags = values.explicit
     peers, clients = values.urls("listen-peer-urls"), values.urls("listen-client-urls")
@@ -243,7 +245,7 @@ def build_config(
         feature_gates=frozenset(name for name, on in gates.items() if on),
         log=log,
         audit=_build_audit(values, log),
-        join=_build_join(values, advertise_peers),
+        join=_build_join(values, advertise_peers, peer_secret),
         enable_auth=values.switch("enable-auth"),
     )
     config = _with_memory_limit(config, values.text("memory-limit"))
@@ -438,14 +440,21 @@ def _build_discovery(values: FlagValues) -> Discovery | None:
     )
 
 
-def _build_join(values: FlagValues, advertised: tuple[Url, ...]) -> Join | None:
+def _build_join(values: FlagValues, advertised: tuple[Url, ...], peer_secret: PeerSecret | None) -> Join | None:
     """Raises CheckFailed."""
     if not values.explicit.get("join"):
         return None
     peer_urls = listed_peer_urls(values.texts("join"), advertised[0].is_secure)
     hosts = tuple(filter(None, map(str.strip, values.texts("certificate-hosts"))))
     interval_s = max(values.duration_s("repair-interval"), 0.0)
-    return Join(peer_urls, values.text("cluster-secret"), interval_s, hosts, values.text("restore-allowed-cn"))
+    return Join(
+        peer_urls,
+        values.text("cluster-secret"),
+        interval_s,
+        hosts,
+        values.text("restore-allowed-cn"),
+        peer_secret=peer_secret,
+    )
 
 
 def _build_tracing(values: FlagValues) -> Tracing | None:

@@ -184,6 +184,8 @@ def ineffective_flags(flags: Mapping[str, object]) -> dict[str, str]:
         needed = next((needed for prefix, needed in _REQUIRED_FLAGS.items() if name.startswith(prefix)), name)
         if name in _ALSO_FOR_V2_DISCOVERY and flags.get("discovery"):
             continue
+        if name == "certificate-hosts" and flags.get("peer-secret"):
+            continue
         if needed != name and not (may_be_proxy(flags) if needed == "proxy" else flags.get(needed)):
             flag = SETTINGS[name]
             if value != READERS[flag.kind](flag.default):

@@ -35,6 +35,7 @@ _PROTECTIONS: Final = {
     **_port_protections(PEER),
     "client-cert-file": ("client-cert-file", CLIENT.cert, _SECRET),
     "peer-client-cert-file": ("peer-client-cert-file", PEER.cert, _SECRET),
+    "peer-secret": ("peer-secret", _SECRET),
     **{name: (name,) for name in (_SECRET, "enable-auth", "discovery-cacert", "discovery-cert", "discovery-user")},
 }
 """Each setting that requests a protection, with the file's settings of which any one provides it."""

@@ -1,9 +1,10 @@
-"""Expands --join, --address and --cluster-secret into the settings of etcd that they stand for."""
+"""Expands --join, --address, --cluster-secret and --peer-secret into the settings of etcd that they stand for."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 from kvorum.base.net.urls import Url, ip_text, parse_host_port, parse_url, quote
+from kvorum.node.config import PeerSecret
 from kvorum.node.flags.checks import CheckFailed
 from kvorum.node.flags.startup_log import DeferredLog, warning
 
@@ -20,11 +21,11 @@ _BOOTSTRAP_FLAGS: Final = (
 )
 """A cluster that adopts --join may still have these in its settings."""
 
-_TLS_FILE_FLAGS: Final = (
-    *("cert-file", "key-file", "trusted-ca-file", "auto-tls"),
+PEER_FILE_FLAGS: Final = (
     *("peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-auto-tls"),
     *("peer-client-cert-file", "peer-client-key-file"),
 )
+_TLS_FILE_FLAGS: Final = ("cert-file", "key-file", "trusted-ca-file", "auto-tls", *PEER_FILE_FLAGS, "peer-secret")
 
 _URL_FLAGS: Final = ("listen-client-urls", "advertise-client-urls", "listen-peer-urls", "initial-advertise-peer-urls")
 
@@ -32,8 +33,8 @@ _URL_FLAGS: Final = ("listen-client-urls", "advertise-client-urls", "listen-peer
 def with_address(flags: Flags) -> tuple[dict[str, object], list[DeferredLog]]:
     """The flags with the defaults that --join and --address supply, and the messages to log. Raises CheckFailed."""
     if not flags.get("join"):
-        if flags.get("cluster-secret"):  # ignoring it would leave the member unprotected
-            raise CheckFailed("--cluster-secret requires --join")
+        for name in filter(flags.get, ("cluster-secret", "peer-secret")):
+            raise CheckFailed(f"--{name} requires --join")  # ignoring it would leave the member unprotected
         if flags.get("address"):  # applying it would rename the member, and so change its default data directory
             raise CheckFailed(
                 "--address requires --join, which may list only this member; without it, set --listen-client-urls, "
@@ -58,7 +59,7 @@ def with_address(flags: Flags) -> tuple[dict[str, object], list[DeferredLog]]:
     listen_host = host if host == "localhost" or ip_text(host) else "0.0.0.0"
     has_secret = bool(flags.get("cluster-secret"))
     has_client_tls = has_secret or bool(flags.get("cert-file") or flags.get("auto-tls"))
-    has_peer_tls = has_secret or bool(flags.get("peer-cert-file") or flags.get("peer-auto-tls"))
+    has_peer_tls = has_secret or any(map(flags.get, ("peer-cert-file", "peer-auto-tls", "peer-secret")))
     defaults = {
         "name": address,
         "listen-client-urls": (_url(listen_host, port, has_client_tls),),
@@ -70,9 +71,10 @@ def with_address(flags: Flags) -> tuple[dict[str, object], list[DeferredLog]]:
 
 
 def with_secret_files(flags: Flags, data_dir: str) -> Flags:
-    """The flags with the TLS settings of --cluster-secret, if that is set. Raises CheckFailed."""
+    """The flags with the TLS settings of --cluster-secret or --peer-secret, if one is set. Raises CheckFailed."""
+    directory = f"{data_dir}/fixtures/secret"
     if not flags.get("cluster-secret"):
-        return flags
+        return _with_peer_files(flags, directory) if flags.get("peer-secret") else flags
     for name in _TLS_FILE_FLAGS:
         if flags.get(name):
             raise CheckFailed(f"--cluster-secret supplies all certificates, so it cannot be combined with --{name}")
@@ -81,7 +83,6 @@ def with_secret_files(flags: Flags, data_dir: str) -> Flags:
         assert isinstance(urls, tuple), name
         if not all(url.is_secure for url in urls) or (not urls and name in _URL_FLAGS):
             raise CheckFailed(f"--cluster-secret requires TLS, so --{name} needs https URLs; --address supplies them")
-    directory = f"{data_dir}/fixtures/secret"
     return {
         **flags,
         # A certificate shares its file with its key, so that a renewal replaces both at once.
@@ -94,6 +95,38 @@ def with_secret_files(flags: Flags, data_dir: str) -> Flags:
         # Every holder of a peer certificate can issue one for any address, so this check would only break NAT.
         "peer-skip-client-san-verification": True,
     }
+
+
+def _with_peer_files(flags: Flags, directory: str) -> Flags:
+    """Raises CheckFailed."""
+    for name in ("listen-peer-urls", "initial-advertise-peer-urls"):
+        urls = flags.get(name, ())
+        assert isinstance(urls, tuple), name
+        if not (urls and all(url.is_secure for url in urls)):
+            raise CheckFailed(f"--peer-secret requires TLS, so --{name} needs https URLs")
+    if flags.get("peer-auto-tls"):
+        raise CheckFailed("--peer-secret verifies peers, so it cannot be combined with --peer-auto-tls")
+    has_previous_ca = bool(flags.get("peer-trusted-ca-file"))
+    result = {**flags, "peer-trusted-ca-file": f"{directory}/peer-ca.pem", "peer-client-cert-auth": True}
+    own_files = [name for name in PEER_FILE_FLAGS if flags.get(name) and name != "peer-trusted-ca-file"]
+    if own_files and not (has_previous_ca and flags.get("peer-cert-file")):
+        raise CheckFailed(
+            f"beside --peer-secret, --{own_files[0]} requires --peer-cert-file and --peer-trusted-ca-file; "
+            "remove the certificates and keys first, and the CA file last"
+        )
+    if not own_files:
+        result |= dict.fromkeys(("peer-cert-file", "peer-key-file"), f"{directory}/peer.pem")
+    if not has_previous_ca:
+        result["peer-skip-client-san-verification"] = True  # as with --cluster-secret
+    return result
+
+
+def peer_secret_of(flags: Flags) -> PeerSecret | None:
+    """Reads the flags from before `with_secret_files`."""
+    if not flags.get("peer-secret"):
+        return None
+    previous_ca_file = str(flags.get("peer-trusted-ca-file", ""))
+    return PeerSecret(str(flags["peer-secret"]), previous_ca_file, not flags.get("peer-cert-file"))
 
 
 def listed_peer_urls(entries: Sequence[str], is_secure: bool) -> tuple[str, ...]:

@@ -136,11 +136,18 @@ CLUSTERING: Final = (
         "requires mTLS on the client and peer ports (kvorum only).",
     ),
     Flag(
+        "peer-secret",
+        S,
+        "",
+        "As --cluster-secret, but only for the peer port, so that clients keep their CA. While a running cluster "
+        "adopts it, --peer-trusted-ca-file is trusted too, and --peer-cert-file is presented instead (kvorum only).",
+    ),
+    Flag(
         "certificate-hosts",
         LIST,
         "",
-        "With --cluster-secret, more host names and IP addresses for the member's certificates, such as a load "
-        "balancer's (kvorum only).",
+        "With --cluster-secret or --peer-secret, more host names and IP addresses for the member's certificates, such "
+        "as a load balancer's (kvorum only).",
     ),
     Flag(
         "repair-interval",

@@ -50,7 +50,7 @@ POLL_INTERVAL_S: Final = 0.5
 CALLER_POLLS: Final = 20
 """A cluster counts as running for this many polls after one of its members has connected."""
 
-CERTIFICATE_HINT: Final = "(do both members have the same --cluster-secret or peer CA?)"
+CERTIFICATE_HINT: Final = "(do both members have the same --cluster-secret, --peer-secret or peer CA?)"
 """Ends the error of a call for which either side has rejected the other's certificate."""
 
 JOIN_STATUS: Final = "/kvorum.Peer/JoinStatus"

@@ -130,19 +130,21 @@ def ca_bundle(cas: Sequence[KeyPair]) -> str:
     return "".join(ca.certificate_pem for ca in cas)
 
 
-def member_files(data: bytes, hosts: Sequence[str], now_s: float, validity_s: float) -> dict[str, str]:
+def member_files(
+    data: bytes, hosts: Sequence[str], now_s: float, validity_s: float, peer_name: str = ""
+) -> dict[str, str]:
     """The contents of a member's TLS files by name, from the secret in `data`. Raises BadSecret.
 
-    The certificates have no common name. A member also presents its client port's certificate to other members, for
-    the console, and must not be authenticated as a user there.
+    Only the peer certificate may have a common name, `peer_name`. A member also presents its client port's certificate
+    to other members, for the console, and must not be authenticated as a user there.
     """
     secret = ClusterSecret.parse(data)
     for host in hosts:
         if not is_valid_host(host):
             raise BadSecret(f'a certificate cannot name "{host}", which is not a host name or an IP address')
     files: dict[str, str] = {}
-    for port, cas in (("client", secret.client_cas), ("peer", secret.peer_cas)):
-        pair = issue(cas, "", hosts, now_s, validity_s)
+    for port, cas, name in (("client", secret.client_cas, ""), ("peer", secret.peer_cas, peer_name)):
+        pair = issue(cas, name, hosts, now_s, validity_s)
         files |= {f"{port}-ca.pem": ca_bundle(cas), f"{port}.pem": pair.certificate_pem + pair.key_pem}
     return files
 

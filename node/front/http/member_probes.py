@@ -52,10 +52,10 @@ class LocalMemberView:
             *((tls.cert_file, tls.key_file) for tls in listeners),
             (peers.client_cert_file, peers.client_key_file),
         ]
-        if (join := self._child.config.join) is not None and join.secret_file:
+        if (join := self._child.config.join) is not None and join.issuing_file:
             from kvorum.base.wire.tls.expiry import CLUSTER_SECRET  # a member without TLS does not load ssl
 
-            files.append((join.secret_file, CLUSTER_SECRET))
+            files.append((join.issuing_file, CLUSTER_SECRET))
         return files
 
     def processes(self) -> Sequence[int]:

@@ -1,14 +1,22 @@
 """The dry run's checks of a real etcd. tests/systemd covers its unit and mTLS."""
 
 import os
+import subprocess
+import time
 import urllib.request
 from collections import defaultdict
+from contextlib import ExitStack
+from datetime import UTC, datetime
 from types import SimpleNamespace
 
 import pytest
 
+from kvorum.base.net.cluster_secret import ClusterSecret
+from kvorum.embed.ports import Port
 from kvorum.install import etcd_data, etcd_survey, etcd_unit, member_file
 from kvorum.install.interfaces import EtcdOptions
+from loadtest.harness.launcher import etcd_tool
+from ops.certificates import CertificateSpec, Validity, ensure_certificates
 from tests.kvorum.ctl.in_process import ctl
 from tests.servers import start_etcd, start_etcd_cluster
 from tests.waiting import DEADLINE_S, wait_for
@@ -123,3 +131,34 @@ def test_etcd_is_killed_after_its_grace_period(monkeypatch, exits_after_s, may_k
     monkeypatch.setattr(etcd_unit, "time", SimpleNamespace(monotonic=lambda: sum(sleeps), sleep=sleeps.append))
     etcd_unit.stop("etcd.service", "/fence", may_kill=may_kill)
     assert ("kill" in commands, commands[-1]) == (is_killed, "stop")
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_etcd_with_one_ca_is_offered_a_peer_secret_and_passes_with_one(monkeypatch, tmp_path):
+    ensure_certificates(tmp_path, [CertificateSpec("m", ("127.0.0.1",))], Validity(datetime.now(UTC), 60, 1))
+    client = {"cert": str(tmp_path / "m.pem"), "key": str(tmp_path / "m.key")}
+    files = {"cert-file": client["cert"], "key-file": client["key"], "trusted-ca-file": str(tmp_path / "ca.pem")}
+    secret = tmp_path / "peers.pem"
+    flags = files | {f"peer-{name}": path for name, path in files.items()}
+    with Port() as client_port, Port() as peer_port, ExitStack() as stack:
+        clients, peers = (f"https://127.0.0.1:{port.number}" for port in (client_port, peer_port))
+        flags |= {"listen-client-urls": clients, "advertise-client-urls": clients, "data-dir": str(tmp_path / "etcd")}
+        flags |= {
+            "listen-peer-urls": peers,
+            "initial-advertise-peer-urls": peers,
+            "initial-cluster": f"default={peers}",
+        }
+        log = tmp_path / "etcd.log"
+        command = [etcd_tool("etcd"), *(f"--{name}={value}" for name, value in flags.items())]
+        server = stack.enter_context(subprocess.Popen(command, stderr=stack.enter_context(log.open("w"))))
+        stack.callback(server.kill)
+        wait_for(lambda: "serving client traffic securely" in log.read_text())
+        put_in_unit(monkeypatch, server)
+        found = etcd_survey.survey(EtcdOptions(), {}, client)
+        assert not found.obstacles and any("--peer-secret" in warning for warning in found.warnings)
+        (obstacle,) = etcd_survey.survey(EtcdOptions(), {"peer-secret": str(secret)}, client).obstacles
+        assert "cannot use the peer secret" in obstacle
+        secret.write_text(ClusterSecret.create(time.time()).encode())
+        found = etcd_survey.survey(EtcdOptions(), {"peer-secret": str(secret)}, client)
+        assert not found.obstacles and not any("--peer-secret" in warning for warning in found.warnings)

@@ -355,3 +355,25 @@ def test_member_reads_copies_of_etcds_private_token_keys():
     copy = f"{own_files.DIRECTORY}/jwt-priv-key"
     assert machine.settings(MEMBER)["auth-token"] == f"jwt,priv-key={copy},sign-method=RS256"
     assert (machine.text(copy), machine.files[copy].owner) == ("key", "kvorum")
+
+
+def test_peer_secret_replaces_etcds_peer_files_except_for_an_abort():
+    peers = {name: SETTINGS[name].replace("http:", "https:") for name in ("join", "initial-advertise-peer-urls")}
+    peers |= {f"peer-{name}": SETTINGS[name] for name in ("cert-file", "key-file", "trusted-ca-file")}
+    etcd = ETCD._replace(settings=SETTINGS | peers | {"listen-peer-urls": "https://10.0.0.10:2380"})
+    machine = EtcdMachine()
+    survey = machine.survey_etcd(EtcdOptions(), {}, {})._replace(etcd=etcd)
+    machine.survey_etcd = lambda *_: survey
+    machine.run(take_over, {"peer-secret": "/root/cluster.pem"})
+    settings = machine.settings(MEMBER)
+    assert [name for name in settings if name.startswith("peer-")] == ["peer-secret"]
+    assert settings["trusted-ca-file"] == f"{own_files.DIRECTORY}/trusted-ca-file"
+
+    machine.put(f"{COPY}/agreed", "", "kvorum")
+    machine.query_others = lambda *_, withdraws: dict.fromkeys("bc", UNKNOWN)
+    with pytest.raises(CommandFailed, match="may have served"):
+        machine.plan(takeover.abort)
+    machine.query_others = lambda config, _id, withdraws: dict.fromkeys(
+        "bc", UNKNOWN if config.join.peer_secret else ETCD_PEER
+    )
+    assert machine.plan(takeover.abort).steps

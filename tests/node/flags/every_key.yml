@@ -39,6 +39,7 @@ initial-cluster-state: 'new'
 join: []
 address: ''
 cluster-secret: ''
+peer-secret: ''
 certificate-hosts: []
 repair-interval: 24h
 restore-allowed-cn: ""

@@ -264,6 +264,7 @@ TWO_VALUES: dict[str, tuple[str, ...]] = {
     "join": (*PAIR, "--address=a"),
     "address": (*PAIR, "--join=a"),
     "cluster-secret": (*PAIR, "--join=a", "--address=a"),
+    "peer-secret": (*PAIR, "--join=a", "--address=a"),
     "certificate-hosts": (*PAIR, "--join=a", "--address=a", "--cluster-secret=s"),
     "enable-auth": ("false", "true", "--join=a", "--address=a", "--cluster-secret=s"),
     "restore-allowed-cn": (*PAIR, "--join=a", "--address=a"),

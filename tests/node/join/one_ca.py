@@ -1,5 +1,7 @@
 """Machines whose clients and peers share a CA, as an etcd from kubespray has them."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from datetime import UTC, datetime
 
@@ -35,3 +37,25 @@ def machines_with_one_ca(directory):
         with Client([member.endpoint for member in cluster.members], tls=cluster.tls, timeout=DEADLINE_S) as client:
             cluster.client = client
             yield cluster
+
+
+@contextmanager
+def writes_that_must_succeed(client):
+    """Writes during the block, and raises the error of any write that fails."""
+    stopped = threading.Event()
+
+    def write():
+        count = 0
+        while not stopped.wait(0.01):
+            count += 1
+            client.put("count", str(count))
+        return count
+
+    with ThreadPoolExecutor(1) as pool:
+        writing = pool.submit(write)
+        try:
+            yield
+        finally:
+            stopped.set()
+        count = writing.result()
+    assert int(client.get("count").value) == count
