@@ -20,6 +20,8 @@ from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.pb import rpc_pb2 as rpc
 
 if TYPE_CHECKING:
+    import os
+
     from kvorum.base.wire.limits import ClientLimits
     from kvorum.client.api import Method, StreamingMethod
     from kvorum.client.core import Core
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
     from kvorum.client.recipes.mirror import AsyncMirror
     from kvorum.client.recipes.naming import AsyncService
     from kvorum.client.recipes.queues import AsyncPriorityQueue, AsyncQueue
+    from kvorum.client.recipes.registration import AsyncRegistration
     from kvorum.client.recipes.stm import AsyncAttempt, Level
     from kvorum.client.watch import AsyncWatch, AsyncWatchReplies
 
@@ -212,11 +215,25 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls, KeyspaceCalls):
 
     # Other recipes.
 
-    def live(self, prefix: Text = b"") -> AsyncLive:
-        """A prefix as a mapping that a watch keeps current: `async with db.live("cfg/") as cfg`."""
+    def live(
+        self, prefix: Text = b"", *, cache: str | os.PathLike[str] | None = None, wait: float | None = 0
+    ) -> AsyncLive:
+        """A prefix as a mapping that a watch keeps current: `async with db.live("cfg/") as cfg`.
+
+        `cache` is a private file from which it starts during an outage. Without a usable one, opening it retries for
+        `wait` seconds; None waits forever."""
         from kvorum.client.recipes.live import AsyncLive
 
-        return AsyncLive(self._core, prefix)
+        return AsyncLive(self._core, prefix, cache, wait)
+
+    def register(
+        self, key: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = 0
+    ) -> AsyncRegistration:
+        """A key that exists while this process runs: `async with db.register("agents/a", "up")`. It is written again
+        after a lost lease, and deleted `ttl` seconds after a crash. `wait` is as for `live`."""
+        from kvorum.client.recipes.registration import AsyncRegistration
+
+        return AsyncRegistration(self._core, partial(self.lease, ttl), to_bytes(key), to_bytes(value), wait)
 
     def barrier(self, name: Text) -> AsyncBarrier:
         """A barrier, which blocks waiters while it is held."""

@@ -77,6 +77,10 @@ class Core:
         return self._cleanup
 
     @property
+    def settings(self) -> Settings:
+        return self._settings
+
+    @property
     def endpoints(self) -> tuple[str, ...]:
         known = self._settings.endpoints if self._upstream is None else tuple(self._upstream.endpoints.all)
         return tuple(endpoint.address for endpoint in known)

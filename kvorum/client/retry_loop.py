@@ -72,6 +72,8 @@ def _is_temporary_failure(error: Exception) -> bool:
 
 RECIPE: Final = Policy(_is_outage_or_busy, CALL_BACKOFF)
 """The guarded requests of locks and other recipes, until the caller's deadline."""
+OPENING: Final = Policy(_is_outage_or_busy, Backoff(0.2, 10.0))
+"""The first calls of a recipe, until its `wait` has passed. A whole fleet may be repeating them."""
 MANY_READS: Final = Policy(_is_busy, CALL_BACKOFF)
 """Reads that can exceed a rate limit by their own number, until the command's timeout."""
 LOAD_TEST: Final = Policy(_is_busy_or_unknown, CALL_BACKOFF)

@@ -9,6 +9,7 @@ from kvorum.ctl.flags import ALL_FORMATS, FROM_URL, GLOBAL_FLAGS, KEY_FILE, TO_R
 from kvorum.ctl.guide import arrange
 from kvorum.ctl.subcommands.cluster.flags import CLUSTER
 from kvorum.ctl.subcommands.copying.flags import BACKUP, MIGRATE, REPLICA
+from kvorum.ctl.subcommands.fleet.flags import REGISTER, RENDER, ROLLOUT
 from kvorum.ctl.subcommands.security.flags import CERTIFICATE, SECRET
 from kvorum.ctl.subcommands.tenants.flags import KEYSPACE
 
@@ -623,6 +624,9 @@ ROOT: Final = Command(
             (number("depth", "Levels of prefixes to list below PREFIX; 0 prints only the total.", 1), _SEPARATOR),
             formats=("simple", "json", "table"),
         ),
+        RENDER,
+        REGISTER,
+        ROLLOUT,
         CLUSTER,
         CLIENT,
         CERTIFICATE,

@@ -6,15 +6,14 @@ import asyncio
 import json
 import os
 import secrets
-import signal
 import socket
 import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, AsyncExitStack, aclosing, contextmanager
+from contextlib import AbstractContextManager, AsyncExitStack, aclosing
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -23,9 +22,9 @@ from kvorum.base.cli.terminal import supports_escapes
 from kvorum.base.net.urls import split_host_port
 from kvorum.base.protocol.keyspaces import DEFAULT_QUOTA_BYTES, NAME_RULE, is_valid_name
 from kvorum.base.runtime.exit import failure_code, is_permanent
-from kvorum.base.runtime.platforms import signal_handler
 from kvorum.base.runtime.signals import ignore_hangup
 from kvorum.base.sizes import parse_size
+from kvorum.ctl.first_signal import on_first_signal
 from kvorum.ctl.session import Session, client_kwargs, create_client
 from kvorum.ctl.setting_values import UNLIKELY_HOURS, is_bare_retention, parse_retention
 from kvorum.ctl.settings import Tls, parse_user, reject_keyspace
@@ -44,8 +43,6 @@ EXIT_RESEED: Final = 6
 
 WATCH_WINDOW_BYTES: Final = 2 << 20
 """The source sends at most this much per round trip, and may be far away."""
-
-SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 REDRAW_S: Final = 0.5
 LOG_PROGRESS_S: Final = 30.0
@@ -239,17 +236,3 @@ async def show_status(status: Callable[[], str]) -> NoReturn:
                 print(CLEAR_LINE + text, end="", file=sys.stderr, flush=True)
             else:
                 log.info(text)
-
-
-@contextmanager
-def on_first_signal(stop: Callable[[], object]) -> Iterator[None]:
-    """SIGINT or SIGTERM calls `stop`. A second one kills the process, which may be waiting for a lost cluster."""
-
-    def handle() -> None:
-        stop()
-        for number in SIGNALS:
-            signal.signal(number, signal.SIG_DFL)
-
-    loop = asyncio.get_running_loop()
-    with signal_handler(loop, signal.SIGINT, handle), signal_handler(loop, signal.SIGTERM, handle):
-        yield

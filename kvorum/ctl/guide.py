@@ -7,6 +7,7 @@ from kvorum.base.cli.commands import Command
 SECTIONS: Final = {
     "Keys": "get put del txn watch lease tree du",
     "Locks and elections": "lock elect",
+    "Fleets": "render register rollout",
     "Cluster": "cluster member endpoint move-leader alarm compaction defrag downgrade",
     "Access and tenants": "secret certificate keyspace user role auth",
     "Diagnosis": "console top client audit",
@@ -18,6 +19,9 @@ SECTIONS: Final = {
 EXAMPLES: Final = {
     "tree": "/registry/ --depth=3",
     "du": "/registry/",
+    "render": "/config/ --template=app.conf.j2:/etc/app.conf --reload='systemctl reload app'",
+    "register": "web agent-7 10.0.0.1:80 --check='curl -fsS localhost/health'",
+    "rollout status": "/config/ --wait=2m",
     "cluster init": "--wait=1m",
     "cluster apply": "-f cluster.yaml --dry-run",
     "cluster export": "--endpoints=10.0.0.10:2379",

@@ -21,6 +21,7 @@ from kvorum.client.interfaces import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, DEFAUL
 from kvorum.client.settings import TLS, Settings
 
 if TYPE_CHECKING:
+    import os
     from collections import deque
 
     from kvorum.base.wire.limits import ClientLimits
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
         Mirror,
         PriorityQueue,
         Queue,
+        Registration,
         Service,
     )
     from kvorum.client.blocking.watch import Watch, WatchReplies
@@ -231,11 +233,23 @@ class Client(BlockingCalls):
 
     # Other recipes.
 
-    def live(self, prefix: Text = b"") -> Live:
-        """A prefix as a mapping that a watch keeps current: `with db.live("cfg/") as cfg`."""
+    def live(self, prefix: Text = b"", *, cache: str | os.PathLike[str] | None = None, wait: float | None = 0) -> Live:
+        """A prefix as a mapping that a watch keeps current: `with db.live("cfg/") as cfg`.
+
+        `cache` is a private file from which it starts during an outage. Without a usable one, opening it retries for
+        `wait` seconds; None waits forever."""
         from kvorum.client.blocking.recipes import Live
 
-        return Live(self._runner, self._inner.live(prefix))
+        return Live(self._runner, self._inner.live(prefix, cache=cache, wait=wait))
+
+    def register(
+        self, key: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = 0
+    ) -> Registration:
+        """A key that exists while this process runs: `with db.register("agents/a", "up")`. It is written again after a
+        lost lease, and deleted `ttl` seconds after a crash. `wait` is as for `live`."""
+        from kvorum.client.blocking.recipes import Registration
+
+        return Registration(self._runner, self._inner.register(key, value, ttl=ttl, wait=wait))
 
     def barrier(self, name: Text) -> Barrier:
         """A barrier, which blocks waiters while it is held."""

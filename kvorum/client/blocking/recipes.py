@@ -122,6 +122,11 @@ class Live(_Wrapper[AsyncLive], Scoped, Mapping[Text, KeyValue]):
         and grows while the client, its proxy or its member is cut off."""
         return self._resumed().age
 
+    @property
+    def from_cache(self) -> bool:
+        """Whether the contents are those of the cache, because the cluster has not responded yet."""
+        return self._resumed().from_cache
+
     def __getitem__(self, key: Text) -> KeyValue:
         return self._resumed()[key]
 
@@ -181,7 +186,7 @@ class Live(_Wrapper[AsyncLive], Scoped, Mapping[Text, KeyValue]):
 
 
 class Registration(_Wrapper[AsyncRegistration], Scoped):
-    """Keeps an instance registered within `with`, with a new lease whenever one is lost.
+    """Keeps a key or an instance registered within `with`, with a new lease whenever one is lost.
 
     If another process registers the same name, this one waits until that registration is deleted.
     """
@@ -192,8 +197,12 @@ class Registration(_Wrapper[AsyncRegistration], Scoped):
         return self._inner.registered
 
     def open(self) -> Self:
-        """Register the instance. Raises EtcdError if this first attempt fails; later ones are logged and retried."""
+        """Register the instance. Raises EtcdError unless that succeeds within `wait`. Later failures are retried."""
         return self._runner.acquire(self._open)
+
+    def update(self, value: Text) -> None:
+        """Change the key's value, also for later registrations. Raises EtcdError, and may then be repeated."""
+        self._runner.run(self._inner.update(value))
 
     def close(self) -> None:
         """Deregister the instance. Does nothing if it is closed, or was opened by a parent process."""
@@ -218,10 +227,14 @@ class Registration(_Wrapper[AsyncRegistration], Scoped):
 class Service(_Wrapper[AsyncService]):
     """The registry of one service's instances."""
 
-    def register(self, instance: Text, address: str, *, metadata: Any = None, ttl: int = 10) -> Registration:
+    def register(
+        self, instance: Text, address: str, *, metadata: Any = None, ttl: int = 10, wait: float | None = 0
+    ) -> Registration:
         """A registration that restores itself after a lost lease: `with web.register("one", "10.0.0.1:80")`. An
-        instance that crashes is removed after `ttl` seconds."""
-        return Registration(self._runner, self._inner.register(instance, address, metadata=metadata, ttl=ttl))
+        instance that crashes is removed after `ttl` seconds. During an outage, opening it retries for `wait` seconds;
+        None waits forever."""
+        inner = self._inner.register(instance, address, metadata=metadata, ttl=ttl, wait=wait)
+        return Registration(self._runner, inner)
 
     def add(
         self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId | None = 0, timeout: Timeout = ...

@@ -13,6 +13,7 @@ from kvorum.client.api import Method, StreamingMethod
 from kvorum.client.cleanup import Cleanup
 from kvorum.client.core import Core
 from kvorum.client.interfaces import Timeout
+from kvorum.client.settings import Settings
 from kvorum.pb import rpc_pb2 as rpc
 
 
@@ -23,6 +24,10 @@ class CoreLayer(Core):
         self._wrapped = wrapped
         self.timeout_s = wrapped.timeout_s
         self.event_observer = wrapped.event_observer
+
+    @property
+    def settings(self) -> Settings:
+        return self._wrapped.settings
 
     @property
     def endpoints(self) -> tuple[str, ...]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -13,11 +14,14 @@ from kvorum.client import api
 from kvorum.client.api import Method
 from kvorum.client.core import Core
 from kvorum.client.exceptions import Busy, Compacted, EtcdError, LockTimeout
+from kvorum.client.interfaces import Deadline
 from kvorum.client.layers.base import CoreLayer
 from kvorum.client.recipes.protocol import NextEvent, Notify, Stepper, Steps
-from kvorum.client.retry_loop import RECIPE, with_retries
+from kvorum.client.retry_loop import OPENING, RECIPE, with_retries
+from kvorum.client.settings import log
 from kvorum.client.watch import AsyncWatchReplies
 from kvorum.errors import ApiError, Code, Status
+from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
 
 POLL_INTERVAL_S: Final = 1.0
@@ -55,6 +59,37 @@ async def call_idempotent(core: Core, method: Method[Any, Any], request: Any, de
     return await with_retries(call, RECIPE, is_expired=is_expired, sleep=core.sleep_with_jitter)
 
 
+async def open_within[T](core: Core, wait_s: float | None, attempt: Callable[[], Awaitable[T]]) -> T:
+    """Repeats an attempt during an outage or at a limit, for `wait_s`, or forever if that is None.
+
+    The first attempt always has the client's whole timeout. Raises the last attempt's error.
+    """
+    deadline = Deadline(wait_s)
+    errors: list[Exception] = []
+    limit = asyncio.timeout(None)
+
+    def on_retry(error: Exception) -> None:
+        if not errors:
+            log().warning("waiting for the cluster: %s", error)
+            remaining_s = deadline.remaining_s
+            limit.reschedule(None if remaining_s is None else asyncio.get_running_loop().time() + remaining_s)
+        errors[:] = [error]
+
+    try:
+        async with limit:
+            return await with_retries(
+                attempt,
+                OPENING,
+                is_expired=lambda: deadline.is_expired,
+                on_retry=on_retry,
+                sleep=core.sleep_with_jitter,
+            )
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        raise errors[0] from None
+
+
 class RetryingReads(CoreLayer):
     """Retries each page of a list. Starting over at a rate limit, a long list would never finish."""
 
@@ -62,16 +97,18 @@ class RetryingReads(CoreLayer):
         return await call_idempotent(self._wrapped, method, request)
 
 
-async def first_event(core: Core, step: NextEvent) -> rpc.WatchResponse:
+async def first_event(
+    core: Core, step: NextEvent, is_expected: Callable[[mvcc.Event], bool] | None = None
+) -> rpc.WatchResponse:
     """The first event of any of the watches. The response is empty after a compaction or a rollback, and after a
-    pause if a limit rejects the watch, so that the caller polls."""
+    pause if a limit rejects the watch, so that the caller polls. It skips the events that are expected."""
     watches = [
         AsyncWatchReplies(core, request, seen=request.start_revision - 1, can_poll=True) for request in step.watches
     ]
-    tasks = [asyncio.ensure_future(watch.next()) for watch in watches]
+    tasks = [asyncio.ensure_future(_next_event(watch, is_expected)) for watch in watches]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        reply = done.pop().result()
+        first = done.pop().result()
     except Compacted:
         return rpc.WatchResponse()
     except Busy:
@@ -81,5 +118,11 @@ async def first_event(core: Core, step: NextEvent) -> rpc.WatchResponse:
         for task, watch in zip(tasks, watches, strict=True):
             task.cancel()
             watch.close()
-    first = reply.events[0]
     return rpc.WatchResponse(header=rpc.ResponseHeader(revision=first.kv.mod_revision), events=[first])
+
+
+async def _next_event(watch: AsyncWatchReplies, is_expected: Callable[[mvcc.Event], bool] | None) -> mvcc.Event:
+    while True:
+        for event in (await watch.next()).events:
+            if is_expected is None or not is_expected(event):
+                return event

@@ -40,6 +40,10 @@ class Freshness:
 
     def age(self) -> float:
         self._is_observed = self._was_ever_observed = True
+        return self.unobserved_age()
+
+    def unobserved_age(self) -> float:
+        """The age, without starting the reads that confirm it."""
         return time.monotonic() - self._current_at
 
     def on_listed(self, revision: int, sent_at: float) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import ItemsView, Iterator, KeysView, Mapping, ValuesView
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from types import TracebackType
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 from kvorum.base.backoff import Backoff
 from kvorum.client import forks, values
@@ -17,7 +19,7 @@ from kvorum.client.core import Core
 from kvorum.client.exceptions import Busy, Closed, Compacted, EtcdError, FutureRevision, Refused, Timeout, Unavailable
 from kvorum.client.interrupts import Undo
 from kvorum.client.recipes.contents import Changes, Contents, LiveSnapshot
-from kvorum.client.recipes.driver import RetryingReads
+from kvorum.client.recipes.driver import RetryingReads, open_within
 from kvorum.client.recipes.freshness import Freshness
 from kvorum.client.requests import key_range_of
 from kvorum.client.settings import log
@@ -27,8 +29,14 @@ from kvorum.errors import Code
 from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
 
+if TYPE_CHECKING:
+    from kvorum.client.recipes.live_cache import LiveCache
+
 RELOAD_BACKOFF: Final = Backoff(0.05, 5.0)
 """The pause between lists while no watch works, as at a tenant's limit of watches."""
+
+_Listed = tuple[dict[bytes, KeyValue], int, float]
+"""All keys at one revision, that revision, and a time at which they were current."""
 
 
 class AsyncLive(Mapping[Text, KeyValue]):
@@ -39,8 +47,11 @@ class AsyncLive(Mapping[Text, KeyValue]):
     and `snapshot` keeps one for several reads.
     """
 
-    def __init__(self, core: Core, prefix: Text) -> None:
+    def __init__(self, core: Core, prefix: Text, cache: str | os.PathLike[str] | None, wait_s: float | None) -> None:
         self._core = core
+        self._cache_path = cache
+        self._cache: LiveCache | None = None
+        self._wait_s = wait_s
         self._range = key_range_of(prefix=prefix)
         self._contents = Contents({}, 0)
         self._task: asyncio.Task[None] | None = None
@@ -62,6 +73,8 @@ class AsyncLive(Mapping[Text, KeyValue]):
         """A reload after a rollback is a change that does not raise the revision."""
         self.revision = 0
         """The mapping is at least as new as this revision."""
+        self.from_cache = False
+        """Whether the contents are those of the cache, because the cluster has not responded yet."""
         forks.register(self)
 
     @property
@@ -164,11 +177,37 @@ class AsyncLive(Mapping[Text, KeyValue]):
 
     async def _open(self, undo: Undo) -> None:
         await self._resume()
-        if self._task is None:
-            listed = await self._list(self._core)
-            if self._task is None:  # another caller may have been faster
-                self._start(self._replace(*listed))
-                undo.add(self._close)
+        if self._task is not None:
+            return
+        cache = self._open_cache()
+        listed, is_cached = await open_within(self._core, self._wait_s, partial(self._list_or_load, cache))
+        if cache is not None and not is_cached:
+            items, revision, sent_at = listed
+            await cache.save(LiveSnapshot(items, revision), time.monotonic() - sent_at)
+        if self._task is None:  # another caller may have been faster
+            revision = self._replace(*listed)
+            self._cache = cache
+            self.from_cache = is_cached
+            self._start(None if is_cached else revision)  # a restored cluster may have reused the cache's revisions
+            undo.add(self._close)
+
+    def _open_cache(self) -> LiveCache | None:
+        """Raises OSError."""
+        if self._cache_path is None:
+            return None
+        from kvorum.client.recipes.live_cache import LiveCache, origin_of
+
+        return LiveCache(Path(self._cache_path).absolute(), origin_of(self._core, self._range))
+
+    async def _list_or_load(self, cache: LiveCache | None) -> tuple[_Listed, bool]:
+        """Returns the keys, and whether they are the cache's. A denial is raised even if there is a cache."""
+        try:
+            return await self._list(self._core), False
+        except (Unavailable, Timeout, Busy) as error:
+            if cache is None or (cached := cache.load()) is None:
+                raise
+            log().warning("starting from a cache that is %.0f s old: %s", cached.age_s, error)
+            return (dict(cached.snapshot.items()), cached.snapshot.revision, time.monotonic() - cached.age_s), True
 
     async def _resume(self) -> None:
         """Catches up in a forked child. If that takes too long, the mapping is as stale as in any other outage."""
@@ -185,7 +224,7 @@ class AsyncLive(Mapping[Text, KeyValue]):
 
     def _start(self, revision: int | None) -> None:
         self._error, self._is_open = None, True
-        self._task = asyncio.create_task(self._follow(revision))
+        self._task = asyncio.create_task(self._follow_and_cache(revision))
         self._task.add_done_callback(self._on_task_done)
         self._core.cleanup.on_close.add(self._close)
 
@@ -205,15 +244,18 @@ class AsyncLive(Mapping[Text, KeyValue]):
         task, self._task, self._error = self._task, None, error
         if task is not None:
             task.cancel()
+            if self._cache is not None:
+                self._cache.close(self._contents.snapshot(), self._freshness.unobserved_age())
+        self._cache = None
         self._notify_waiters(self.revision)
 
     def _after_fork(self) -> object:
         inherited = self._task, self._changed
+        self._cache = None  # the parent writes it
         self._task, self._changed, self._must_resume = None, asyncio.Event(), self._is_open
         return inherited
 
-    async def _list(self, core: Core) -> tuple[dict[bytes, KeyValue], int, float]:
-        """All keys at one revision, that revision, and a time at which they were current."""
+    async def _list(self, core: Core) -> _Listed:
         sent_at = time.monotonic()
         items: dict[bytes, KeyValue] = {}
         async for page in iter_pages(core, self._range):
@@ -222,13 +264,30 @@ class AsyncLive(Mapping[Text, KeyValue]):
 
     def _replace(self, items: dict[bytes, KeyValue], revision: int, sent_at: float, *, is_poll: bool = False) -> int:
         """`is_poll`: no history was lost, so equal contents are not reported as a change."""
-        is_same = is_poll and revision >= self.revision and items.items() == self._contents.snapshot().items()
+        is_same = (
+            is_poll
+            and not self.from_cache
+            and revision >= self.revision
+            and items.items() == self._contents.snapshot().items()
+        )
         self._contents = Contents(items, self.revision if is_same else revision)
+        self.from_cache = False
         self._freshness.on_listed(revision, sent_at)
         if revision <= self.revision and not is_same:
             self._reloads += 1
         self._notify_waiters(self.revision if is_same else revision)
         return revision
+
+    async def _follow_and_cache(self, revision: int | None) -> None:
+        if self._cache is None:
+            await self._follow(revision)
+            return
+        keeping = self._cache.keep_current(lambda: self._contents.snapshot(), self._freshness.unobserved_age)
+        caching = asyncio.create_task(keeping)
+        try:
+            await self._follow(revision)
+        finally:
+            caching.cancel()
 
     async def _follow(self, revision: int | None) -> None:
         """Watches after `revision`. Lists first if that is None, and again whenever the watch cannot continue."""
@@ -267,6 +326,8 @@ class AsyncLive(Mapping[Text, KeyValue]):
             watch.close()
 
     def _notify_waiters(self, revision: int) -> None:
+        if self._cache is not None:
+            self._cache.is_outdated = True
         self.revision, self._must_resume = revision, False
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()

@@ -60,11 +60,14 @@ class AsyncService:
         self.name = to_bytes(name)
         self._prefix = self.name + b"/"
 
-    def register(self, instance: Text, address: str, *, metadata: Any = None, ttl: int = 10) -> AsyncRegistration:
+    def register(
+        self, instance: Text, address: str, *, metadata: Any = None, ttl: int = 10, wait: float | None = 0
+    ) -> AsyncRegistration:
         """A registration that restores itself after a lost lease: `async with web.register("one", "10.0.0.1:80")`.
-        An instance that crashes is removed after `ttl` seconds."""
+        An instance that crashes is removed after `ttl` seconds. During an outage, opening it retries for `wait`
+        seconds; None waits forever."""
         key, value = self._prefix + to_bytes(instance), _format_address(address, metadata)
-        return AsyncRegistration(self._core, partial(self._new_lease, ttl), key, value)
+        return AsyncRegistration(self._core, partial(self._new_lease, ttl), key, value.encode(), wait)
 
     async def add(
         self, instance: Text, address: str, *, metadata: Any = None, lease: LeaseId | None = 0, timeout: Timeout = ...
@@ -144,7 +147,7 @@ def parse_address(value: bytes) -> Address | None:
     """Parse a registration. None for a malformed one, which is skipped, as in the Go client."""
     try:
         document = json.loads(value)
-    except ValueError:
+    except ValueError, RecursionError:
         return None
     if not isinstance(document, dict) or not isinstance(document.get("Addr"), str):
         return None

@@ -1,4 +1,4 @@
-"""A service registration that restores itself after its lease or its key is lost."""
+"""A leased key, such as a service instance's, that restores itself after the lease or the key is lost."""
 
 from __future__ import annotations
 
@@ -14,27 +14,32 @@ from kvorum.client.core import Core
 from kvorum.client.exceptions import Closed, EtcdError, LeaseNotFound, Refused
 from kvorum.client.interrupts import Undo
 from kvorum.client.leases import AsyncLease
-from kvorum.client.operations import Key, Put, Txn
-from kvorum.client.recipes.driver import call_idempotent, first_event
+from kvorum.client.operations import Condition, Key, Put, Txn
+from kvorum.client.recipes.driver import call_idempotent, first_event, open_within
 from kvorum.client.recipes.protocol import NextEvent
 from kvorum.client.settings import log
+from kvorum.client.values import Text, to_bytes
 from kvorum.errors import Code
+from kvorum.pb import mvcc_pb2 as mvcc
 from kvorum.pb import rpc_pb2 as rpc
 
 BACKOFF: Final = Backoff(0.05, 2.0)
 
 
 class AsyncRegistration(forks.Checked):
-    """Keeps an instance registered within `async with`, with a new lease whenever one is lost.
+    """Keeps a key or an instance registered within `async with`, with a new lease whenever one is lost.
 
     If another process registers the same name, this one waits until that registration is deleted.
     """
 
-    def __init__(self, core: Core, new_lease: Callable[[], AsyncLease], key: bytes, value: str) -> None:
+    def __init__(
+        self, core: Core, new_lease: Callable[[], AsyncLease], key: bytes, value: bytes, wait_s: float | None
+    ) -> None:
         self._core = core
         self._new_lease = new_lease
         self._key = key
         self._value = value
+        self._wait_s = wait_s
         self._lease: AsyncLease | None = None
         """None unless the registration is open."""
         self._written_with = 0
@@ -50,10 +55,17 @@ class AsyncRegistration(forks.Checked):
         return lease is not None and lease.alive and lease.id == self._written_with
 
     async def open(self) -> Self:
-        """Register the instance. Raises EtcdError if this first attempt fails; later ones are logged and retried."""
+        """Register the instance. Raises EtcdError unless that succeeds within `wait`. Later failures are retried."""
         with Undo() as undo:
             await self._open(undo)
         return self
+
+    async def update(self, value: Text) -> None:
+        """Change the key's value, also for later registrations. Raises EtcdError, and may then be repeated."""
+        self._value = to_bytes(value)
+        lease = self._lease
+        if lease is not None and self.registered:
+            await self._write_if(Key(self._key).lease == lease.id, lease.id)
 
     async def close(self) -> None:
         """Deregister the instance. Does nothing if it is closed, or was opened by a parent process."""
@@ -79,10 +91,19 @@ class AsyncRegistration(forks.Checked):
         lease = self._lease = self._new_lease()
         undo.add(self._stop)
         self._core.cleanup.on_close.add(self._stop)
-        await lease._open(..., undo)
-        await self._core.call(api.PUT, Put(self._key, self._value, lease).to_request())
-        if self._lease is not lease:
-            raise Closed("the registration is closed", Code.CANCELLED)
+
+        def require_open() -> None:
+            if self._lease is not lease:
+                raise Closed("the registration is closed", Code.CANCELLED)
+
+        async def attempt() -> None:
+            """A retry keeps the lease, unless it has been lost."""
+            require_open()
+            await lease._open(..., undo)
+            await self._core.call(api.PUT, Put(self._key, self._value, lease).to_request())
+
+        await open_within(self._core, self._wait_s, attempt)
+        require_open()
         self._written_with = lease.id
         self._task = asyncio.create_task(self._maintain(lease))
 
@@ -119,14 +140,23 @@ class AsyncRegistration(forks.Checked):
                 await self._core.sleep_with_jitter(self._backoff_s)
 
     async def _keep_key(self, lease: int) -> None:
-        """Writes the key whenever it is missing."""
-        create = Txn([Key(self._key).version == 0], [Put(self._key, self._value, lease)]).to_request()
+        """Writes the key whenever it is missing, or has missed an update while it was not registered."""
         while True:
             reply = await call_idempotent(self._core, api.RANGE, rpc.RangeRequest(key=self._key))
             self._written_with = reply.kvs[0].lease if reply.kvs else 0
-            if reply.kvs:
+            if not reply.kvs:
+                if await self._write_if(Key(self._key).version == 0, lease):
+                    self._written_with = lease
+            elif self._written_with == lease and reply.kvs[0].value != self._value:
+                await self._write_if(Key(self._key).lease == lease, lease)
+            else:
                 watch = rpc.WatchCreateRequest(key=self._key, start_revision=reply.header.revision + 1)
-                await first_event(self._core, NextEvent((watch,)))
+                await first_event(self._core, NextEvent((watch,)), partial(self._is_own_write, lease))
                 self._backoff_s = 0.0
-            elif (await self._core.call(api.TXN, create)).succeeded:
-                self._written_with = lease
+
+    def _is_own_write(self, lease: int, event: mvcc.Event) -> bool:
+        return event.kv.lease == lease == self._written_with and event.kv.value == self._value
+
+    async def _write_if(self, condition: Condition, lease: int) -> bool:
+        request = Txn([condition], [Put(self._key, self._value, lease)]).to_request()
+        return (await self._core.call(api.TXN, request)).succeeded

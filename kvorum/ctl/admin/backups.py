@@ -13,7 +13,8 @@ from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, format_o
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.times import parse_period_ms, parse_time_ms
-from kvorum.ctl.context import now_ms, on_first_signal
+from kvorum.ctl.context import now_ms
+from kvorum.ctl.first_signal import on_first_signal
 from kvorum.ctl.settings import reject_keyspace, reject_unused_tls
 from kvorum.ctl.stderr import log
 from kvorum.tools.backup.export import write_snapshot

@@ -24,7 +24,7 @@ from kvorum.client import api
 from kvorum.client.exceptions import RolledBack
 from kvorum.client.retry_loop import MIRROR, with_retries
 from kvorum.client.values import Change, Event, KeyValue
-from kvorum.ctl.context import on_first_signal
+from kvorum.ctl.first_signal import on_first_signal
 from kvorum.ctl.long_jobs import map_concurrently
 from kvorum.ctl.session import Session, argument_bytes, as_command_errors, client_kwargs, create_client
 from kvorum.ctl.settings import EXIT_NO_LOGIN, Tls, parse_user

@@ -14,7 +14,7 @@ from kvorum.base.cli.flags import INT64_MAX, ParsedFlags
 from kvorum.base.cli.tables import format_size
 from kvorum.base.cli.terminal import format_columns
 from kvorum.client import api
-from kvorum.ctl.context import on_first_signal
+from kvorum.ctl.first_signal import on_first_signal
 from kvorum.ctl.long_jobs import delete_in_batches
 from kvorum.ctl.session import REQUEST_BYTES, Session, argument_bytes, to_command_error
 from kvorum.ctl.subcommands.load.benchmark_loads import PERCENTILES, TIMESTAMP, Benchmark

@@ -19,7 +19,7 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.quoting import quoted
 from kvorum.base.runtime.cpus import usable_cpus
 from kvorum.base.runtime.platforms import signals_blocked
-from kvorum.ctl.context import SIGNALS, on_first_signal
+from kvorum.ctl.first_signal import SIGNALS, on_first_signal
 from kvorum.ctl.long_jobs import delete_in_batches
 from kvorum.ctl.session import Session
 from kvorum.ctl.subcommands.load.scratch import open_client

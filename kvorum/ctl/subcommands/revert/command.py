@@ -17,7 +17,8 @@ from kvorum.base.cli.progress_bar import ProgressBar
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.client import api
 from kvorum.client.retry_loop import FAIL_FAST
-from kvorum.ctl.context import on_first_signal, prompt_yes_no
+from kvorum.ctl.context import prompt_yes_no
+from kvorum.ctl.first_signal import on_first_signal
 from kvorum.ctl.long_jobs import call, read_range
 from kvorum.ctl.session import Session, create_client, parse_key_range, to_command_error
 from kvorum.ctl.stderr import log
