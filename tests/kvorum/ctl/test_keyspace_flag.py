@@ -41,6 +41,8 @@ ARGUMENTS = {
     "keyspace move": "other --to={address}",
     "migrate": "--source=http://{address} --into=v3",
     "cluster apply": "-f users.yaml",
+    "render": "k --to=files --once",
+    "register": "web one 10.0.0.1:80",
     "tree": "",
     "du": "",
     "client show": "127.0.0.1",

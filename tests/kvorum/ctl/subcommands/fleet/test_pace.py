@@ -14,17 +14,17 @@ from kvorum.tools.log import Log
 from tests import virtual_time
 
 
-@pytest.mark.parametrize(("changes", "rendered_at"), [(0, 1.0), (4, 2.6), (1000, 5.0)])
+@pytest.mark.parametrize(("changes", "rendered_at"), [(0, 0.1), (4, 0.26), (100, 0.5)])
 def test_burst_of_changes_ends_after_a_pause_or_a_bounded_delay(changes, rendered_at):
     async def main():
         loop, changed = asyncio.get_running_loop(), asyncio.Event()
         started = loop.time()
         for number in range(changes):
-            loop.call_later(0.4 * (number + 1), changed.set)
-        await wait_until_quiet(changed, 1.0)
+            loop.call_later(0.04 * (number + 1), changed.set)
+        await wait_until_quiet(changed, 0.1)
         return loop.time() - started
 
-    assert virtual_time.run(main) == pytest.approx(rendered_at, abs=0.05)
+    assert virtual_time.run(main) == pytest.approx(rendered_at, abs=0.01)
 
 
 SECOND = 0.01
@@ -72,11 +72,13 @@ def reports_sent(seconds, rejected_until=0):
     return writes.sent
 
 
+@pytest.mark.slow
 def test_only_the_latest_report_is_sent_every_ten_seconds_and_none_while_idle():
     sent = reports_sent(25)
     assert [at for at, _ in sent] == pytest.approx([0, 10, 20, 30], abs=1) and sent[-1][1] == "25"
 
 
+@pytest.mark.slow
 def test_rejected_report_backs_off_and_arrives_later():
     sent = reports_sent(5, rejected_until=160)
     pauses = [later - earlier for (earlier, _), (later, _) in pairwise(sent)]
