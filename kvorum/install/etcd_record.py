@@ -13,9 +13,12 @@ RECORD: Final = f"{ETC}/etcd.json"
 
 
 def read(changes: Changes) -> Etcd | None:
+    """Ignores the fields of later releases, so that the member can go back to this one."""
     data = changes.read(RECORD)
+    if data is None:
+        return None
     try:
-        return None if data is None else Etcd(**json.loads(data))
+        return Etcd(**{name: value for name, value in dict(json.loads(data)).items() if name in Etcd._fields})
     except ValueError, TypeError:
         raise CommandFailed(f"{RECORD} is damaged") from None
 

@@ -38,7 +38,7 @@ def _kubespray(flags):
 def _wrapper(flags):
     """RHEL's package has this wrapper, and Debian's has such a variable."""
     words = " ".join(f"--{name} {value}" if value != "true" else f"--{name}" for name, value in flags.items())
-    start = 'ExecStart=/bin/bash -c "GOMAXPROCS=$(nproc) /usr/local/bin/etcd $DAEMON_ARGS"'
+    start = 'ExecStart=/bin/bash -c "GOMAXPROCS=$(nproc) nice -n 1 ionice -c 2 -n 3 /usr/local/bin/etcd $DAEMON_ARGS"'
     return f"User=etcd\nEnvironmentFile=-/etc/etcd.conf\n{start}", "/etc/etcd.conf", f'DAEMON_ARGS="{words}"\n'
 
 
@@ -170,7 +170,7 @@ OOMScoreAdjust=100
 
 
 class HardenedSite(EtcdSite):
-    """It has authentication, an IP filter and priorities. The disks are file systems in memory.
+    """It has authentication, a token key with a relative path, an IP filter and priorities. The disks are in memory.
 
     The first etcd's directory is a mount point. The second's is a link to one disk, and its WAL is on another.
     """
@@ -199,10 +199,13 @@ class HardenedSite(EtcdSite):
         )
         for disk in self.DISKS[index]:
             member.run(f"mkdir {disk}; mount -t tmpfs -o mode=755 disk {disk}; chown etcd {disk}")
+        flags = {"auth-token": f"jwt,sign-method=RS256,priv-key={SSL.removeprefix('/')}/root-key.pem"}
         if index == 1:
             member.run("install -d -o etcd -m 700 /srv/etcd-data/etcd; ln -s /srv/etcd-data/etcd /var/lib/etcd")
-            return {"wal-dir": "/srv/etcd-wal/wal"}
-        return {"client-cert-allowed-hostname": "nobody.example"} if index == 2 else {}
+            flags["wal-dir"] = "/srv/etcd-wal/wal"
+        if index == 2:
+            flags["client-cert-allowed-hostname"] = "nobody.example"
+        return flags
 
     def remove(self):
         self.client.run("systemctl stop journal || true")

@@ -105,6 +105,8 @@ class TestReplacement:
         print(f"Writes paused for {site.check_clients():.1f} s")
         assert [member.run(DIGEST) for member in site.members] == digests
         assert [member.show("consumer", "InvocationID") for member in site.members] == consumers
+        wrapped = site.members[1]
+        assert (wrapped.show("kvorum", "Nice"), wrapped.show("kvorum", "IOSchedulingPriority")) == ("1", "3")
         assert "leased" in site.etcdctl(f"lease timetolive --keys {lease}")
         assert '"count":100000' in site.etcdctl("get --prefix bulk/ --limit=1 --keys-only -w json --command-timeout=1m")
         for member in site.members:
@@ -162,6 +164,13 @@ class TestOneCaWithAuthentication:
         first.run(f"rm {hook}; systemctl daemon-reload")
         assert "because etcd ignores it" in succeeds(third, f"{FROM_ETCD} --dry-run")
 
+    def test_abort_restarts_an_etcd_whose_directory_had_the_members(self, site):
+        first = site.members[0]
+        succeeds(first, FROM_ETCD)
+        succeeds(first, ABORT)
+        eventually(lambda: site.etcdctl("put state aborted", f"https://{first}:2379"))
+        first.run("test ! -e /etc/systemd/system/kvorum.service.d/00-etcd.conf")
+
     def test_members_keep_etcds_disks_filter_priorities_and_order(self, site):
         first = site.members[0]
         site.start_clients(site.urls(2379))
@@ -177,6 +186,8 @@ class TestOneCaWithAuthentication:
             assert member.run(f"cat /proc/{member.show('kvorum', 'MainPID')}/oom_score_adj") == "100"
             assert "kvorum.service" in member.show("consumer", "After").split()
             assert member.run("stat -L -c '%U %a' /var/lib/etcd") == "etcd 700"
+            assert member.show("etcd", "ActiveState") == "inactive"
+            print(member.run("journalctl --unit=etcd _PID=1 --output=short-precise --lines=8"))
         assert "Nothing had to change" in succeeds(first, FROM_ETCD)
         assert "keyspace import" in fails(first, f"{FROM_ETCD} --etcd-unit=etcd-events")
         assert "share a CA" in succeeds(first, f"{CTL} cluster status")
@@ -184,7 +195,9 @@ class TestOneCaWithAuthentication:
     def test_dead_disk_costs_no_write_after_its_detection_and_two_commands_repair_it(self, site):
         victim, other, _ = site.members
         victim.run("""systemctl kill --signal=KILL kvorum; systemctl stop kvorum
-            umount /var/lib/etcd; mount -t tmpfs -o mode=755 new /var/lib/etcd; systemctl start --no-block kvorum""")
+            umount /var/lib/etcd; systemctl start --no-block kvorum""")
+        eventually(lambda: victim.run("systemctl show --property=StatusText kvorum | grep 'is not mounted'"))
+        victim.run("test ! -e /var/lib/etcd/kvorum; mount -t tmpfs -o mode=755 new /var/lib/etcd")
         eventually(lambda: victim.run("systemctl show --property=StatusText kvorum | grep 'member add'"))
         detected = site.await_writes(30)  # The calls that were in flight have ended by then.
         for number in range(40):
@@ -235,7 +248,7 @@ class TestOneCaWithAuthentication:
                 etcdutl snapshot restore $file --name etcd{index} --data-dir restored --initial-cluster {cluster} \\
                     --initial-advertise-peer-urls https://{member}:2380 2>&1
                 chown -R --reference=. restored
-                [ ! -e member ] || mv member member.old
+                [ ! -e member ] || mv member member.$(date +%s)
                 mv restored/member . && rmdir restored""")
         site.members[1].run("cd /srv/etcd-wal; mv wal wal.old; mv /var/lib/etcd/member/wal .")
         for member in site.members:

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.errors import ApiError
-from kvorum.install.etcd_data import copy_data
+from kvorum.install.etcd_data import copy_data, has_leftovers
 from kvorum.install.etcd_unit import read_process
 from kvorum.install.interfaces import Etcd
 from kvorum.node.datadir import ETCD_COPY
@@ -17,10 +17,12 @@ from kvorum.node.join.etcd_copy import SUMMARY
 from kvorum.node.join.waiting import Settings, WaitingMember
 from kvorum.pb.join_pb2 import AgreeRequest, CommitRequest, EtcdCopy, JoinStatus, RestorePlan
 from kvorum.pb.rpc_pb2 import Member
+from loadtest.harness.launcher import Kind
 from tests import commands
 from tests.kvorum.ctl.in_process import ctl
 from tests.node.join.machines import machines
-from tests.servers import start_etcd
+from tests.ops.restoring import restored
+from tests.servers import start_etcd, start_in_process
 from tests.waiting import DEADLINE_S
 
 
@@ -137,3 +139,23 @@ def test_etcds_users_keep_their_permissions(tmp_path):
         assert "has replaced etcd" in output
         cluster.ctl("--user=app:pw put k v")
         cluster.ctl("put k v", status=1)
+
+
+@pytest.mark.live
+@pytest.mark.full
+def test_outdated_tenants_in_etcds_database_are_not_revived(tmp_path):
+    file = tmp_path / "cluster.db"
+    with start_in_process() as source:
+        for line in ("keyspace create tenant", "put k v", f"snapshot save {file}"):
+            assert ctl(source, line).status == 0
+    with machines(tmp_path, 1, secure=False) as cluster:
+        (member,) = cluster.members
+        with restored(file, tmp_path / "etcd", kind=Kind.ETCD) as (etcd, _):
+            process = read_process(etcd.pid)
+            etcd.kill()
+            assert has_leftovers(process.data_dir)
+            copy_for(member, Etcd("etcd", process.data_dir, process.wal_dir, 7, 1, [1]), __file__)
+        member.launch()
+        cluster.ctl(f"cluster init --from-etcd --wait={DEADLINE_S:.0f}s")
+        assert cluster.client.get("k").value == b"v"
+        assert "tenant" not in cluster.ctl("keyspace list")
