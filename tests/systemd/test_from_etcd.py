@@ -14,7 +14,7 @@ import pytest
 
 from loadtest.cutover.check import select
 from loadtest.harness.launcher import etcd_tool
-from tests.systemd.deployment import Deployment, version_of
+from tests.systemd.deployment import BACKUP, CREATE_KEYS, Deployment, version_of
 from tests.systemd.etcd_site import APP, ISSUE, SSL, EtcdSite, HardenedSite
 from tests.systemd.machines import at_once, bare_machines, eventually
 
@@ -187,10 +187,9 @@ class TestOneCaWithAuthentication:
             assert "kvorum.service" in member.show("consumer", "After").split()
             assert member.run("stat -L -c '%U %a' /var/lib/etcd") == "etcd 700"
             assert member.show("etcd", "ActiveState") == "inactive"
-            print(member.run("journalctl --unit=etcd _PID=1 --output=short-precise --lines=8"))
         assert "Nothing had to change" in succeeds(first, FROM_ETCD)
         assert "keyspace import" in fails(first, f"{FROM_ETCD} --etcd-unit=etcd-events")
-        assert "share a CA" in succeeds(first, f"{CTL} cluster status")
+        assert "`member remove` and `member add`" in succeeds(first, f"{CTL} cluster status")
 
     def test_dead_disk_costs_no_write_after_its_detection_and_two_commands_repair_it(self, site):
         victim, other, _ = site.members
@@ -219,15 +218,20 @@ class TestOneCaWithAuthentication:
         first = site.members[0]
         site.client.run("systemctl stop journal writer watcher")
         succeeds(first, f"{CTL} keyspace create tenant")
-        site.etcdctl("put state saved")
-        succeeds(first, f"{CTL} snapshot save backup.db")
-        site.etcdctl("put state later")
+        files = " ".join(f"--{name}=/etc/kvorum/copies/{name}" for name in ("cacert", "cert", "key"))
+        keys = "--encryption-key-file=backup.keys"
+        first.run(CREATE_KEYS)
+        succeeds(first, f"kvorum install backup --to={BACKUP} {keys} --endpoints={site.urls(2379)} {files}")
+        revision = json.loads(site.etcdctl("put state saved -w json"))["header"]["revision"]
+        export = f"kvorumctl --keyspace=- backup export --from={BACKUP} {keys} --to-revision={revision} saved.db"
+        eventually(lambda: first.run(export))
+        print(eventually(lambda: first.run(f"{CTL} cluster status | grep 'Can be restored: *yes'")))
         at_once(lambda member: member.run("systemctl stop kvorum"), site.members)
         for member, (data_dir, *wal_dir) in zip(site.members, self.DIRECTORIES, strict=True):
             wal_files = " ".join(f"{directory}/*" for directory in wal_dir)
             member.run(f"mv {data_dir}/member {data_dir}/member.old; rm -rf {wal_files}")
         at_once(lambda member: member.run("systemctl start --no-block kvorum"), site.members)
-        succeeds(first, f"{CTL} cluster init --from=backup.db --yes")
+        succeeds(first, f"{CTL} cluster init --from={BACKUP} {keys} --yes")
         eventually(lambda: first.run(f"{CTL} cluster status"))
         assert site.etcdctl("get state --print-value-only") == "saved"
 
@@ -237,6 +241,7 @@ class TestOneCaWithAuthentication:
         assert "leaves out named keyspaces (tenant)" in succeeds(first, f"{CTL} snapshot save --keyspace=- back.db")
         for member in site.members[1:]:
             first.copy("back.db", member)
+        succeeds(first, "kvorum uninstall backup")
         at_once(lambda member: succeeds(member, "kvorum uninstall member --skip-lock"), site.members)
         first.run("chown etcd /var/lib/etcd")  # Its disk is new.
         cluster = ",".join(f"etcd{index}=https://{member}:2380" for index, member in enumerate(site.members))
