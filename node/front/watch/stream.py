@@ -27,6 +27,7 @@ from kvorum.base.protocol.watch_replies import (
 )
 from kvorum.base.wire.admission.accounts import WAIT
 from kvorum.base.wire.call import CallbackCall
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import WATCH, Caller, cached_user_of, resolve_user
@@ -147,9 +148,9 @@ class WatchStream(StreamRegistrations):
             self._handle(request, size_bytes)
 
     def _watch_grants(self) -> WatchGrants | None:
-        """Only a proxy gets and presents watch grants."""
+        """Only a proxy gets and presents watch grants. The front's own watches, as of locks, have no connection."""
         session = self.wire.peer.session
-        if self.is_operator or not session.account.is_shared:
+        if self.is_operator or self.wire.peer is NO_PEER or not session.account.is_shared:
             return None
         return WatchGrants(session, self._deliveries.member.calls)
 
