@@ -30,6 +30,7 @@ from kvorum.node.front.http.metrics import traffic_metrics
 from kvorum.node.front.http.routes import ClientHttp, HttpRoutes, MetricsHttp
 from kvorum.node.front.keyspaces.operators import may_list_keyspaces
 from kvorum.node.processes.child import Listener, ListenerKind
+from kvorum.server.console.queries import Queries
 from kvorum.server.grpc_metrics import grpc_metrics
 from kvorum.server.http_access import HttpAccess, one_of
 from kvorum.server.json_api.gateway import JsonGateway
@@ -170,7 +171,10 @@ class Features:
         pages = console.pages
         pages.serve_clients = ClientsPage(self._front.member, self.clients, console).serve
         pages.json_api = self._gateway.dispatch
-        pages.keyspace_api = KeyspaceApi(self._new_gateway, handlers.named_unary, handlers.named_streams[WATCH]).serve
+        queries = Queries()
+        pages.serve_query = partial(queries.serve, gateway=self._gateway)
+        open_watch = handlers.named_streams[WATCH]
+        pages.keyspace_api = KeyspaceApi(self._new_gateway, handlers.named_unary, open_watch, queries).serve
         return pages
 
     def _add_profiling(self) -> HttpHandler | None:

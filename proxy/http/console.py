@@ -24,6 +24,7 @@ from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 from kvorum.proxy.callers.resolver import Callers
 from kvorum.proxy.http.routes import HttpRoutes
 from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.server.console import queries
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, redirect_browser, send_file
 from kvorum.server.http_access import HttpAccess
 from kvorum.server.json_api.call import head_of, respond_with_error
@@ -46,6 +47,7 @@ class ConsoleHttp:
         self._pages = pages
         self._gateway = gateway
         self._usage = usage
+        self._queries = queries.Queries()
         self._server_kind = ServerKind.TENANT_PROXY if has_tenants else ServerKind.PROXY
 
     def handle(self, exchange: Exchange) -> None:
@@ -64,6 +66,8 @@ class ConsoleHttp:
             pass
         elif request.path == USAGE_PATH:
             self._usage.serve(request)
+        elif request.path.startswith(queries.PATH):
+            self._queries.serve(request, self._gateway)
         else:
             send_file(request, self._server_kind)
 

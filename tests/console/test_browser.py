@@ -584,7 +584,7 @@ def test_tenant_sees_its_usage_and_only_its_keys(page, api, tenants_port):
     page.goto(f"http://localhost:{tenants_port}/console/")
     page.get_by_role("heading", name="Usage of alpha").wait_for()
     assert page.get_by_role("row").filter(has_text="Keys").first.get_by_role("cell").all_inner_texts() == ["2", "2"]
-    assert page.get_by_role("navigation").inner_text().split() == ["Usage", "Keys", "Live", "Leases"]
+    assert page.get_by_role("navigation").inner_text().split() == ["Usage", "Keys", "Live", "Leases", "Rollouts"]
     page.get_by_role("img", name="Requests per second, now").wait_for()
     page.get_by_role("link", name="Keys").click()
     page.locator(".keys li").nth(1).wait_for()

@@ -116,7 +116,7 @@ def test_tenant_certificate_through_gateway_and_proxy_shows_its_keyspace(site, p
         check_live(page, db := site.client(site.proxy, tls), "tenant-event")
         with db.lock("billing", ttl=600):
             visit(page, "Leases", "billing")
-        assert page.locator("#tabs a").all_inner_texts() == ["Usage", "Keys", "Live", "Leases", "Users"]
+        assert page.locator("#tabs a").all_inner_texts() == ["Usage", "Keys", "Live", "Leases", "Rollouts", "Users"]
         assert console.status("/v3/kv/range", {"key": "AA=="}, grpc_metadata_keyspace="shop") == 501
 
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from enum import IntEnum
 from hashlib import sha256
+from operator import attrgetter, countOf
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 
@@ -59,15 +60,33 @@ def digest_of(items: Iterable[KeyValue]) -> str:
 
     It omits the values, because others can read a report, and could guess a secret from it.
     """
-    digest = sha256()
+    digest = Digest()
     for key, revision in sorted((item.key, item.mod_revision) for item in items):
-        digest.update(b"%d %d %b" % (revision, len(key), key))
-    return digest.hexdigest()[:32]
+        digest.add(key, revision)
+    return digest.text()
+
+
+class Digest:
+    """Computes `digest_of` in steps. The keys must be added in ascending order."""
+
+    def __init__(self) -> None:
+        self._hash = sha256()
+
+    def add(self, key: bytes, mod_revision: int) -> None:
+        self._hash.update(b"%d %d %b" % (mod_revision, len(key), key))
+
+    def text(self) -> str:
+        return self._hash.hexdigest()[:32]
 
 
 def report_key(agent: str, renderer: str) -> bytes:
     """`renderer` tells apart the reports of one user, which may have several renderers or machines."""
     return AGENTS + b"/".join((agent.encode(), _FOLDER, quote(renderer, safe="").encode()))
+
+
+def is_report_key(key: bytes) -> bool:
+    """Whether a key under AGENTS is in an agent's folder for reports."""
+    return key.split(b"/", 4)[3:4] == [_FOLDER]
 
 
 def encode_report(report: Report) -> bytes:
@@ -102,7 +121,7 @@ class Summary(NamedTuple):
     """If no agent follows the prefix, some of those that agents follow."""
 
     def count(self, progress: Progress) -> int:
-        return sum(agent.progress is progress for agent in self.agents)
+        return countOf(map(attrgetter("progress"), self.agents), progress)
 
     def has_arrived(self, expected: int = 0) -> bool:
         """Without any report, nothing is known to have arrived."""
@@ -123,7 +142,7 @@ class Summary(NamedTuple):
                 parts.append(f"{count:,} {singular if count == 1 else plural}")
         return "; ".join(parts)
 
-    def fields(self, expected: int = 0) -> dict[str, Any]:
+    def fields(self, expected: int = 0, max_pending: int | None = None) -> dict[str, Any]:
         """The summary for programs and the console. It lists only the agents that are not current."""
         return {
             "arrived": self.has_arrived(expected),
@@ -133,11 +152,39 @@ class Summary(NamedTuple):
             **{progress.name.lower(): self.count(progress) for progress in Progress},
             "pending": [
                 {"agent": agent.name, "state": agent.progress.name.lower(), "error": agent.error}
-                for agent in self.agents
+                for agent in self.agents[:max_pending]
                 if agent.progress is not Progress.CURRENT
             ],
             "other_prefixes": self.other_prefixes,
         }
+
+
+class Tally:
+    """Judges the reports on a prefix one at a time. An agent is current if it has applied an `accepted` digest."""
+
+    def __init__(self, prefix: bytes, accepted: Container[str]) -> None:
+        self._prefix = prefix
+        self._accepted = accepted
+        self._agents: dict[bytes, Agent] = {}
+
+    def add(self, key: bytes, report: Report | None) -> None:
+        """None stands for a report that has been deleted."""
+        name = key.split(b"/")[2]
+        agent = Agent(_text_of(name), *self._state_of(report))
+        self._agents[name] = max(agent, self._agents.get(name, agent))
+
+    def summary(self) -> Summary:
+        return Summary(sorted(self._agents.values(), key=lambda agent: (-agent.progress, agent.name)), [])
+
+    def _state_of(self, report: Report | None) -> tuple[Progress, str]:
+        if report is None:
+            return Progress.LOST, ""
+        applied, attempted = report.prefixes[self._prefix]
+        if applied in self._accepted:
+            return Progress.CURRENT, ""
+        if report.error and (not attempted or attempted in self._accepted):
+            return Progress.FAILED, report.error
+        return Progress.BEHIND, ""
 
 
 class Rollout:
@@ -156,13 +203,10 @@ class Rollout:
         reports = self._reports_in(keys_of_agents)
         relevant = {key: report for key, report in reports.items() if self._prefix in report.prefixes}
         self._reporting |= relevant.keys()
-        by_name: dict[bytes, tuple[Progress, str]] = {}
+        tally = Tally(self._prefix, self._accepted)
         for key in self._reporting:
-            name = key.split(b"/")[2]
-            state = self._state_of(relevant.get(key))
-            by_name[name] = max(state, by_name.get(name, state))
-        agents = [Agent(_text_of(name), *state) for name, state in by_name.items()]
-        agents.sort(key=lambda agent: (-agent.progress, agent.name))
+            tally.add(key, relevant.get(key))
+        agents = tally.summary().agents
         others = Counter(prefix for report in reports.values() for prefix in report.prefixes if not agents)
         return Summary(agents, [_text_of(prefix) for prefix, _ in others.most_common(MAX_LISTED)])
 
@@ -170,23 +214,13 @@ class Rollout:
         """Decodes only the reports that have changed."""
         decoded = {}
         for item in items:
-            if item.key.split(b"/", 4)[3:4] == [_FOLDER]:
+            if is_report_key(item.key):
                 known = self._decoded.get(item.key)
                 decoded[item.key] = (
                     known if known and known[0] == item.value else (item.value, decode_report(item.value))
                 )
         self._decoded = decoded
         return {key: report for key, (_, report) in decoded.items() if report is not None}
-
-    def _state_of(self, report: Report | None) -> tuple[Progress, str]:
-        if report is None:
-            return Progress.LOST, ""
-        applied, attempted = report.prefixes[self._prefix]
-        if applied in self._accepted:
-            return Progress.CURRENT, ""
-        if report.error and (not attempted or attempted in self._accepted):
-            return Progress.FAILED, report.error
-        return Progress.BEHIND, ""
 
 
 def _text_of(name: bytes) -> str:

@@ -25,6 +25,7 @@ from kvorum.errors import USER_EMPTY, USER_NOT_FOUND, Code
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.operator_pb2 import ListRequest, ShareRequest, ShareResponse
 from kvorum.server.clients.merge import QUERY_TIMEOUT_S, merge
+from kvorum.server.console import queries
 from kvorum.server.console.clients import parse_query
 from kvorum.server.console.cluster import ClusterView, ReportDone, parse_report_response
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS
@@ -60,6 +61,7 @@ class Pages:
         kwargs = session.client_kwargs
         self._calls = calls
         self._core = calls.core
+        self._queries = queries.Queries()
         self._keyspace = session.keyspace
         self._timeout_s = session.timeout_s or DEFAULT_TIMEOUT_S
         self._context = http_context(kwargs["tls"])
@@ -91,7 +93,9 @@ class Pages:
 
     def serve(self, request: Request) -> None:
         page = self._pages.get(request.path.removeprefix(f"{ROOT}/api/"))
-        if page is None:
+        if request.path.startswith(queries.PATH):
+            self._queries.serve(request, self._calls.gateway)
+        elif page is None:
             self._calls.gateway.dispatch(request)
         elif request.require_method("GET"):
             self._calls.spawn(self._respond(request, page))

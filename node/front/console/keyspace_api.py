@@ -13,11 +13,12 @@ from kvorum.base.protocol import keyspaces, methods
 from kvorum.base.wire.exchange import Request
 from kvorum.errors import Code
 from kvorum.server.console.files import ROOT
+from kvorum.server.console.queries import Queries
 from kvorum.server.json_api.call import JsonHead, respond_with_error
 from kvorum.server.json_api.gateway import JsonGateway
 
 PATH: Final = f"{ROOT}/api/keyspace/"
-"""Followed by a path of the JSON API."""
+"""Followed by a path of the JSON API, or by `query/` and a query's name."""
 
 HEADER: Final = b"grpc-metadata-kvorum-keyspace"
 """The keyspace's path prefix."""
@@ -28,14 +29,16 @@ def _routed(head: JsonHead) -> JsonHead:
 
 
 class KeyspaceApi:
-    """`new_gateway` takes `unary` and `streams`. The other two are the router's handlers by method, and for watches."""
+    """`new_gateway` takes `unary` and `streams`. The next two are the router's handlers by method, and for watches."""
 
     def __init__(
         self,
         new_gateway: Callable[..., JsonGateway],
         unary: Mapping[str, Callable[..., None]],
         open_stream: Callable[..., Any],
+        queries: Queries,
     ) -> None:
+        self._queries = queries
         self._new_gateway = new_gateway
         self._unary = unary
         self._open_stream = open_stream
@@ -52,10 +55,13 @@ class KeyspaceApi:
 
     def serve(self, request: Request) -> None:
         parts = keyspaces.split_path(f"{request.header(HEADER)}/")
-        if not request.require_method("POST"):
+        is_query = request.path.startswith(f"{PATH}query/")
+        if not request.require_method("GET" if is_query else "POST"):
             return
         if parts is None or parts[1] == keyspaces.ANY_EPOCH or parts[2] != "/":
             respond_with_error(request, Code.INVALID_ARGUMENT, f"{HEADER.decode()} must be /ks/ID.EPOCH")
+        elif is_query:
+            self._queries.serve(request, self._gateway)
         else:
             request.path = request.path[len(PATH) - 1 :]
             self._gateway.dispatch(request)

@@ -13,6 +13,7 @@ from typing import Final
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.node.front.console import keyspace_api
 from kvorum.node.links.requests import Op
+from kvorum.server.console import queries
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS, ServerKind, send_file
 
 API: Final = f"{ROOT}/api"
@@ -30,6 +31,7 @@ class Console:
         self._authorize = authorize
         self.json_api: Callable[[Request], None] = Request.not_found
         self.serve_clients: Callable[[Request], None] = Request.not_found
+        self.serve_query: Callable[[Request], None] = Request.not_found
         self.keyspace_api: Callable[[Request], None] = Request.not_found
 
     def serve(self, request: Request) -> None:
@@ -45,6 +47,8 @@ class Console:
                 self.json_api(request)
         elif not request.require_method("GET"):
             pass
+        elif request.path.startswith(queries.PATH):
+            self.serve_query(request)
         elif request.path == f"{API}/cluster":
             self._serve_cluster(request)
         elif request.path == f"{API}/clients":

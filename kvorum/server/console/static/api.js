@@ -201,6 +201,12 @@ export async function get(path, signal = undefined) {
   return (await ask(`/console/api/${path}`, { signal }, false)).json();
 }
 
+/** Runs one of the server's queries (queries.py), with the permissions and in the keyspace of the page's other calls. */
+export async function query(name, parameters, signal = undefined) {
+  const path = `/query/${name}?${new URLSearchParams(parameters)}`;
+  return (await ask(keyspace && !local ? path : `/console/api${path}`, { signal })).json();
+}
+
 export async function signIn(name, password) {
   const reply = await ask("/v3/auth/authenticate", { method: "POST", body: JSON.stringify({ name, password }) }, logsInToKeyspace());
   const { token } = await reply.json();

@@ -8,6 +8,7 @@ const KEYS = [
   ["keys", "Keys"],
   ["live", "Live"],
   ["leases", "Leases"],
+  ["rollouts", "Rollouts"],
 ];
 const IN_KEYSPACE = [...KEYS, ["users", "Users"]];
 const CLUSTER_PAGES = ["cluster", "catalog", "clients"];

@@ -1,0 +1,97 @@
+"""Serves the answers that the console's pages only draw, alike at a member, a proxy and `kvorumctl console`.
+
+A query makes ordinary Range calls with the browser's credentials, so it needs no permission of its own, counts against
+a tenant's limits, and works with etcd. Keys in parameters and responses are Base64.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from kvorum.base import compact_json
+from kvorum.base.protocol.methods import RANGE
+from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
+from kvorum.base.wire.exchange import JSON, Request
+from kvorum.base.wire.routes import UnaryRoute
+from kvorum.errors import ApiError, Code
+from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS
+from kvorum.server.console.reader import Reader
+from kvorum.server.json_api.call import head_of, respond_with_error
+from kvorum.server.json_api.gateway import JsonGateway
+
+PATH: Final = f"{ROOT}/api/query/"
+"""Followed by the name of a query."""
+
+MAX_RUNNING: Final = 8
+"""Further queries wait, because each holds a page and its tally in memory."""
+
+
+def _text(request: Request, name: str) -> str:
+    return request.query.get(name, [""])[0]
+
+
+def _key(request: Request, name: str) -> bytes:
+    try:
+        return b64decode(_text(request, name), validate=True)
+    except ValueError:
+        raise ValueError(f"{name} must be Base64") from None
+
+
+def _number(request: Request, name: str) -> int:
+    text = _text(request, name) or "0"
+    if not text.isdecimal() or len(text) > 18:
+        raise ValueError(f"{name} must be a whole number, and not negative")
+    return int(text)
+
+
+async def _rollout(reader: Reader, request: Request) -> dict[str, Any]:
+    from kvorum.server.console.rollouts import read_rollout  # It imports the client, which costs a server memory.
+
+    return await read_rollout(reader, _key(request, "prefix"), _number(request, "expect"))
+
+
+_QUERIES: Final[dict[str, Callable[[Reader, Request], Awaitable[Any]]]] = {"rollout": _rollout}
+
+
+class Queries:
+    def __init__(self) -> None:
+        self._running = asyncio.Semaphore(MAX_RUNNING)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def serve(self, request: Request, gateway: JsonGateway) -> None:
+        """Responds to a request whose path ends in a query's name. `gateway` serves that browser's other calls."""
+        query = _QUERIES.get(request.path.rpartition("/")[2])
+        if query is None:
+            request.not_found()
+            return
+        if not request.require_method("GET") or (head := head_of(request, RANGE, None)) is None:
+            return
+        route = gateway.routes[RANGE]
+        assert isinstance(route, UnaryRoute)
+        task = asyncio.create_task(self._respond(request, query, Reader(route.handler, head, request.exchange.peer)))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+        def cancel() -> None:
+            task.cancel()
+
+        request.exchange.is_finite = True
+        request.exchange.on_disconnect = cancel
+
+    async def _respond(
+        self, request: Request, query: Callable[[Reader, Request], Awaitable[Any]], reader: Reader
+    ) -> None:
+        try:
+            async with self._running:
+                result = await query(reader, request)
+        except ApiError as error:
+            respond_with_error(request, *error.status)
+        except ValueError as error:
+            respond_with_error(request, Code.INVALID_ARGUMENT, str(error))
+        except LOAD_ERRORS as error:
+            respond_with_error(request, Code.UNAVAILABLE, f"cannot load the query: {error}")
+        else:
+            request.respond(200, (JSON, NO_STORE, *SECURITY_HEADERS), compact_json.dumps(result))
