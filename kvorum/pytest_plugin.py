@@ -12,7 +12,7 @@ import pytest
 
 if TYPE_CHECKING:
     from kvorum import Client
-    from kvorum.embed import Cluster, Server
+    from kvorum.embed import Cluster, Deployment, Server
 
 PROGRAM_VARIABLE: Final = "KVORUM_SERVER_PROGRAM"
 
@@ -39,7 +39,7 @@ def _program(config: pytest.Config) -> list[str]:
 
 @pytest.fixture
 def kvorum_flags() -> dict[str, object]:
-    """Member flags for `kvorum_server` and `kvorum_cluster`. Override or parametrize it."""
+    """Member flags for `kvorum_server`, `kvorum_cluster` and `kvorum_deployment`. Override or parametrize it."""
     return {}
 
 
@@ -65,3 +65,12 @@ def kvorum_cluster(kvorum_flags: dict[str, object], pytestconfig: pytest.Config)
 
     with Cluster(3, flags=kvorum_flags, program=_program(pytestconfig)) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def kvorum_deployment(kvorum_flags: dict[str, object], pytestconfig: pytest.Config) -> Iterator[Deployment]:
+    """A running `kvorum.embed.Deployment`: a member and a proxy with mTLS and authentication, and no tenant yet."""
+    from kvorum.embed import Deployment
+
+    with Deployment(flags=kvorum_flags, program=_program(pytestconfig)) as deployment:
+        yield deployment

@@ -17,8 +17,8 @@ from collections.abc import Sequence
 from datetime import datetime
 from pathlib import Path
 
+from kvorum.base.cli.client_variables import PREFIXES
 from kvorum.base.durations import parse_duration_ns
-from kvorum.ctl.settings import PREFIXES
 from loadtest import options
 from loadtest.harness.cluster import running_cluster
 from loadtest.harness.launcher import Kind

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Self
@@ -20,8 +21,6 @@ from kvorum.client.values import KeyValue, Text, to_bytes
 from kvorum.pb import rpc_pb2 as rpc
 
 if TYPE_CHECKING:
-    import os
-
     from kvorum.base.wire.limits import ClientLimits
     from kvorum.client.api import Method, StreamingMethod
     from kvorum.client.core import Core
@@ -87,6 +86,15 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls, KeyspaceCalls):
             )
         )
         self._renewer: LeaseRenewer | None = None
+
+    @classmethod
+    def from_env(cls, environ: Mapping[str, str] | None = None, **overrides: Any) -> Self:
+        """A client with the endpoints, TLS files, login and keyspace of kvorumctl's variables, such as those of the
+        file `env` of a certificate. `environ` replaces the process's variables, and `overrides` are arguments of the
+        client. Raises ValueError and OSError as the constructor does."""
+        from kvorum.client.environment import client_arguments
+
+        return cls(**client_arguments(os.environ if environ is None else environ, overrides))
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -163,24 +171,21 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls, KeyspaceCalls):
 
     # Locks and elections.
 
-    def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b"") -> AsyncLock:
-        """A distributed lock: `async with db.lock("deploy") as lock`. `wait` limits the wait, in seconds. A holder that
-        crashes loses the lock after `ttl` seconds. `label` names the caller in `lock_info`."""
+    def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: Timeout = ..., label: Text = b"") -> AsyncLock:
+        """A distributed lock: `async with db.lock("deploy") as lock`. `wait` limits the wait, in seconds, and also
+        outlasts an outage; None waits forever. By default it waits for any holder, but fails in an outage. A holder
+        that crashes loses the lock after `ttl` seconds. `label` names the caller in `lock_info`."""
         from kvorum.client.recipes.locks import lock
 
         return lock(self._core, partial(self.lease, ttl), name, wait, label)
 
-    def read_lock(
-        self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b""
-    ) -> AsyncLock:
+    def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: Timeout = ..., label: Text = b"") -> AsyncLock:
         """The shared side of a read-write lock: it excludes only the `write_lock` of the same name."""
         from kvorum.client.recipes.locks import shared_lock
 
         return shared_lock(self._core, partial(self.lease, ttl), name, wait, label, write=False)
 
-    def write_lock(
-        self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b""
-    ) -> AsyncLock:
+    def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: Timeout = ..., label: Text = b"") -> AsyncLock:
         """The exclusive side of a read-write lock."""
         from kvorum.client.recipes.locks import shared_lock
 
@@ -192,9 +197,7 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls, KeyspaceCalls):
 
         return await lock_info(self._core, name, timeout)
 
-    def campaign(
-        self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = None
-    ) -> AsyncTerm:
+    def campaign(self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: Timeout = ...) -> AsyncTerm:
         """Leader election: `async with db.campaign("scheduler", "host-1") as term` runs its body as the leader."""
         from kvorum.client.recipes.locks import campaign
 
@@ -251,13 +254,13 @@ class AsyncClient(KeyCalls, ClusterCalls, AuthCalls, KeyspaceCalls):
         """A FIFO queue."""
         from kvorum.client.recipes.queues import AsyncQueue
 
-        return AsyncQueue(self._core, name)
+        return AsyncQueue(self._core, self.lease, name)
 
     def priority_queue(self, name: Text) -> AsyncPriorityQueue:
         """A priority queue: the lowest number comes first."""
         from kvorum.client.recipes.queues import AsyncPriorityQueue
 
-        return AsyncPriorityQueue(self._core, name)
+        return AsyncPriorityQueue(self._core, self.lease, name)
 
     def atomic[**P, T](
         self, function: Callable[Concatenate[AsyncAttempt, P], Awaitable[T]], *, level: Level = "snapshot"

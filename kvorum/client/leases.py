@@ -73,6 +73,8 @@ class AsyncLease(forks.Checked):
         self._requested_id = id
         self._is_opening = False
         self._is_in_block = False
+        self._has_lapsed = False
+        """Whether it was lost because no renewal succeeded in time, as opposed to being revoked."""
         self._must_revoke = False
         """Whether this object is responsible for a lease that may still exist."""
         forks.register(self)
@@ -139,6 +141,7 @@ class AsyncLease(forks.Checked):
             raise Closed("the client is closed", Code.CANCELLED)
         if self.lost.is_set():
             self.lost = asyncio.Event()
+            self._has_lapsed = False
         self._renewer.add(self, sent_at)
 
     async def _adopt(self, timeout: Timeout) -> None:
@@ -347,7 +350,12 @@ class LeaseRenewer(forks.Checked):
             lease.ttl, lease.ends_at = ttl, ends_at
         if renewal.timer is not None:
             renewal.timer.cancel()
-        renewal.timer = asyncio.get_running_loop().call_at(ends_at, self._mark_lost, renewal)
+        renewal.timer = asyncio.get_running_loop().call_at(ends_at, self._on_lapsed, renewal)
+
+    def _on_lapsed(self, renewal: _Renewal) -> None:
+        for lease in renewal.leases:
+            lease._has_lapsed = True
+        self._mark_lost(renewal)
 
     def _mark_lost(self, renewal: _Renewal) -> None:
         for lease in list(renewal.leases):

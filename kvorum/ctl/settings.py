@@ -5,13 +5,11 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from kvorum.base.cli.client_variables import PREFIXES, variables_of
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.flags import DURATION, Flag, ParsedFlags
 from kvorum.base.cli.security_settings import empty_security_flags, is_security_setting
 from kvorum.ctl.flags import OTHER_CLUSTER
-
-PREFIXES: Final = ("KVORUMCTL_", "ETCDCTL_")
-"""Environment variable prefixes, in order of precedence."""
 
 EXIT_NO_LOGIN: Final = 2
 
@@ -39,7 +37,7 @@ def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: M
     warnings = [f"{flag} is empty" for flag in empty_security_flags(parsed) if flag in checked]
     from_command_line = frozenset(parsed.changed)
     for flag in flags:
-        _, etcd_variable = _variables_of(flag)
+        _, etcd_variable = variables_of(flag.name)
         if flag.name not in from_command_line:
             warnings += _fill_from_variables(parsed, flag, environment)
         elif environment.get(etcd_variable) and flag.name not in _SET_BY_ENV_FILES:
@@ -48,14 +46,9 @@ def apply_environment(parsed: ParsedFlags, flags: Sequence[Flag], environment: M
     return [*warnings, *[f"the variable {name} is ignored: no flag has this name" for name in unknown]]
 
 
-def _variables_of(flag: Flag) -> list[str]:
-    """Returns the flag's KVORUMCTL_ and ETCDCTL_ variables, in order of precedence."""
-    return [env_variable(flag, prefix) for prefix in PREFIXES]
-
-
 def _fill_from_variables(parsed: ParsedFlags, flag: Flag, environment: Mapping[str, str]) -> list[str]:
     """Sets the flag from the first of its variables that has a value, and returns warnings."""
-    present = [name for name in _variables_of(flag) if name in environment]
+    present = [name for name in variables_of(flag.name) if name in environment]
     for name in present:
         if environment[name]:
             try:
@@ -68,7 +61,7 @@ def _fill_from_variables(parsed: ParsedFlags, flag: Flag, environment: Mapping[s
 
 def _unknown_variables(flags: Sequence[Flag], environment: Mapping[str, str]) -> list[str]:
     known = {prefix + name for prefix in PREFIXES for name in FLAGLESS_VARIABLES}
-    known |= {name for flag in (*flags, *OTHER_CLUSTER) for name in _variables_of(flag)}
+    known |= {name for flag in (*flags, *OTHER_CLUSTER) for name in variables_of(flag.name)}
     return [name for name in sorted(environment) if name.startswith(PREFIXES) and name not in known]
 
 

@@ -3,11 +3,12 @@
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from kvorum.base.cli.client_variables import PREFIXES
 from kvorum.base.cli.commands import CommandFailed, find_command
 from kvorum.base.cli.flags import BadFlag, Flag, HelpRequested, ParsedFlags, parse
 from kvorum.ctl.commands import ROOT
 from kvorum.ctl.flags import GLOBAL_FLAGS
-from kvorum.ctl.settings import PREFIXES, env_variable
+from kvorum.ctl.settings import env_variable
 from kvorum.gateway import command as gateway
 from kvorum.install import env_file
 from kvorum.install.interfaces import Values

@@ -48,7 +48,7 @@ def test_pytest_examples_in_docs_pass_and_plugin_imports_no_server_code(tmp_path
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "TMPDIR": str(temporary), "ETCD_NAME": "other"}
     command = [sys.executable, "-m", "pytest", "-Werror", "-p", plugin]
     result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert result.returncode == 0 and "3 passed" in result.stdout, result.stdout + result.stderr
+    assert result.returncode == 0 and "4 passed" in result.stdout, result.stdout + result.stderr
     assert not list(temporary.iterdir())
 
 

@@ -6,8 +6,9 @@ Features are imported on first use.
 
 from __future__ import annotations
 
+import os
 import weakref
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Self
@@ -21,7 +22,6 @@ from kvorum.client.interfaces import DEFAULT_ENDPOINT, DEFAULT_TIMEOUT_S, DEFAUL
 from kvorum.client.settings import TLS, Settings
 
 if TYPE_CHECKING:
-    import os
     from collections import deque
 
     from kvorum.base.wire.limits import ClientLimits
@@ -118,6 +118,15 @@ class Client(BlockingCalls):
 
         return FastPathCalls(self._core)
 
+    @classmethod
+    def from_env(cls, environ: Mapping[str, str] | None = None, **overrides: Any) -> Self:
+        """A client with the endpoints, TLS files, login and keyspace of kvorumctl's variables, such as those of the
+        file `env` of a certificate. `environ` replaces the process's variables, and `overrides` are arguments of the
+        client. Raises ValueError and OSError as the constructor does."""
+        from kvorum.client.environment import client_arguments
+
+        return cls(**client_arguments(os.environ if environ is None else environ, overrides))
+
     @property
     def endpoints(self) -> tuple[str, ...]:
         """The endpoints that the client may connect to."""
@@ -192,20 +201,21 @@ class Client(BlockingCalls):
 
     # Locks and elections.
 
-    def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b"") -> Lock:
-        """A distributed lock: `with db.lock("deploy") as lock`. `wait` limits the wait, in seconds. A holder that
-        crashes loses the lock after `ttl` seconds. `label` names the caller in `lock_info`."""
+    def lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: Timeout = ..., label: Text = b"") -> Lock:
+        """A distributed lock: `with db.lock("deploy") as lock`. `wait` limits the wait, in seconds, and also
+        outlasts an outage; None waits forever. By default it waits for any holder, but fails in an outage. A holder
+        that crashes loses the lock after `ttl` seconds. `label` names the caller in `lock_info`."""
         from kvorum.client.blocking.locks import Lock
 
         return Lock(self._runner, self._inner.lock(name, ttl=ttl, wait=wait, label=label))
 
-    def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b"") -> Lock:
+    def read_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: Timeout = ..., label: Text = b"") -> Lock:
         """The shared side of a read-write lock: it excludes only the `write_lock` of the same name."""
         from kvorum.client.blocking.locks import Lock
 
         return Lock(self._runner, self._inner.read_lock(name, ttl=ttl, wait=wait, label=label))
 
-    def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: float | None = None, label: Text = b"") -> Lock:
+    def write_lock(self, name: Text, *, ttl: int = DEFAULT_TTL_S, wait: Timeout = ..., label: Text = b"") -> Lock:
         """The exclusive side of a read-write lock."""
         from kvorum.client.blocking.locks import Lock
 
@@ -215,7 +225,7 @@ class Client(BlockingCalls):
         """The holders and waiters of a lock, a read-write lock or an election, with their labels."""
         return self._runner.run(self._inner.lock_info(name, timeout=timeout))
 
-    def campaign(self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: float | None = None) -> Term:
+    def campaign(self, name: Text, value: Text = b"", *, ttl: int = DEFAULT_TTL_S, wait: Timeout = ...) -> Term:
         """Leader election: `with db.campaign("scheduler", "host-1") as term` runs its body as the leader."""
         from kvorum.client.blocking.locks import Term
 

@@ -74,8 +74,8 @@ class Hold[H: AsyncHold](Scoped):
         self._inner.check()
 
     def acquire(self, *, wait: float | None = None) -> Self:
-        """Acquire it, waiting at most `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost if its lease
-        expires meanwhile."""
+        """Acquire it, waiting at most `wait` seconds (0: do not wait), also through an outage. Raises LockTimeout,
+        and LockLost if it loses its place meanwhile."""
         return self._runner.acquire(partial(self._acquire, threading.current_thread(), wait))
 
     async def _acquire(self, caller: threading.Thread, wait: float | None, undo: Undo) -> Self:

@@ -20,12 +20,12 @@ from typing import Any, Self
 from kvorum.client import api, values
 from kvorum.client.core import Core
 from kvorum.client.exceptions import EtcdError, LeaseNotFound, LockError, LockLost, NotLeader
-from kvorum.client.interfaces import Timeout
+from kvorum.client.interfaces import Deadline, Timeout
 from kvorum.client.interrupts import Undo
 from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Condition, Key, Put, Txn
 from kvorum.client.recipes import protocol
-from kvorum.client.recipes.driver import call_idempotent, first_event, run_recipe
+from kvorum.client.recipes.driver import call_idempotent, first_event, open_within, run_recipe
 from kvorum.client.recipes.protocol import NextEvent, QueueEntry, Steps
 from kvorum.client.recipes.tenures import Tenure, Tenures
 from kvorum.client.requests import key_range_of, range_request
@@ -72,7 +72,7 @@ class AsyncHold:
         new_lease: Callable[[], AsyncLease],
         name: Text,
         steps: Callable[[int], Steps[QueueEntry]],
-        wait: float | None,
+        wait: Timeout,
     ) -> None:
         self._core = core
         self._new_lease = new_lease
@@ -137,8 +137,8 @@ class AsyncHold:
     # that in a task of its own.
 
     def acquire(self, *, wait: float | None = None) -> Coroutine[Any, Any, Self]:
-        """Acquire it, waiting at most `wait` seconds (0: do not wait). Raises LockTimeout, and LockLost if its lease
-        expires meanwhile."""
+        """Acquire it, waiting at most `wait` seconds (0: do not wait), also through an outage. Raises LockTimeout,
+        and LockLost if it loses its place meanwhile."""
         return self._acquire_for(_current_task(), wait)
 
     def release(self) -> Coroutine[Any, Any, None]:
@@ -182,23 +182,34 @@ class AsyncHold:
         held = self._tenures.find(caller)
         if held is not None and held.owner is caller and not held.is_inherited:
             raise LockError(f"{self.name!r} is already held")
-        timeout_s = self._wait_s if wait is None else wait
-        deadline_at = None if timeout_s is None else time.monotonic() + timeout_s
-        lease = self._new_lease()
-        tenure = Tenure(caller, lease, undo if is_block else None)
+        tenure = Tenure(caller, self._new_lease(), undo if is_block else None)
         self._tenures.add(tenure)
         undo.add(partial(self._tenures.end, tenure))
-        await lease._open(..., undo)
-        try:
-            entry = await lease._while_alive(partial(run_recipe, self._core, self._steps(lease.id), deadline_at))
-        except LeaseNotFound:
-            raise LockLost(f"the lease of {self.name!r} was lost while waiting") from None
-        except ApiError as error:
-            raise LockLost(f"{error.status.message}: {self.name!r}", error.status.code) from None
+        entry = await self._wait_until_held(tenure, self._wait_s if wait is None else wait, undo)
+        lease = tenure.lease
         self._tenures.on_acquired(tenure, entry)
         tenure.key_watch = asyncio.create_task(self._watch_key(entry, lease))
         lease.when_lost(tenure.key_watch.cancel)
         return tenure
+
+    async def _wait_until_held(self, tenure: Tenure, wait: Timeout, undo: Undo) -> QueueEntry:
+        """With an explicit `wait`, it outlasts an outage, and queues again if that has cost it its lease."""
+        outlasts_outage = wait is not ...
+        deadline = Deadline(None if wait is ... else wait)
+        while True:
+            lease = tenure.lease
+            remaining_s = deadline.remaining_s
+            deadline_at = None if remaining_s is None else time.monotonic() + remaining_s
+            grant = partial(lease._open, ..., undo)
+            await (open_within(self._core, remaining_s, grant) if outlasts_outage else grant())
+            try:
+                return await lease._while_alive(partial(run_recipe, self._core, self._steps(lease.id), deadline_at))
+            except LeaseNotFound:
+                if not (outlasts_outage and lease._has_lapsed) or deadline.is_expired:
+                    raise LockLost(f"the lease of {self.name!r} was lost while waiting") from None
+            except ApiError as error:
+                raise LockLost(f"{error.status.message}: {self.name!r}", error.status.code) from None
+            tenure.lease = self._new_lease()
 
     async def _watch_key(self, entry: QueueEntry, lease: AsyncLease) -> None:
         """Reports the lock as lost when its key is deleted, which leaves the lease alive."""
@@ -270,12 +281,12 @@ class AsyncTerm(AsyncHold):
             raise NotLeader("election: not leader")
 
 
-def lock(core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: float | None, label: Text) -> AsyncLock:
+def lock(core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: Timeout, label: Text) -> AsyncLock:
     return AsyncLock(core, new_lease, name, partial(protocol.acquire, to_bytes(name), value=to_bytes(label)), wait)
 
 
 def shared_lock(
-    core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: float | None, label: Text, *, write: bool
+    core: Core, new_lease: Callable[[], AsyncLease], name: Text, wait: Timeout, label: Text, *, write: bool
 ) -> AsyncLock:
     value = to_bytes(label)
 
@@ -285,7 +296,7 @@ def shared_lock(
     return AsyncLock(core, new_lease, name, acquire_steps, wait)
 
 
-def campaign(core: Core, new_lease: Callable[[], AsyncLease], name: Text, value: Text, wait: float | None) -> AsyncTerm:
+def campaign(core: Core, new_lease: Callable[[], AsyncLease], name: Text, value: Text, wait: Timeout) -> AsyncTerm:
     return AsyncTerm(core, new_lease, name, partial(protocol.acquire, to_bytes(name), value=to_bytes(value)), wait)
 
 

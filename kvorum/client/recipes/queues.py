@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.client import api
@@ -14,10 +16,12 @@ from kvorum.client.exceptions import Busy, Closed, Unavailable
 from kvorum.client.exceptions import Timeout as TimedOut
 from kvorum.client.interfaces import DEFAULT_TIMEOUT_S, Deadline, Timeout
 from kvorum.client.interrupts import Undo
+from kvorum.client.leases import AsyncLease
 from kvorum.client.operations import Delete, Key, Put, Txn, missing
 from kvorum.client.recipes.claims import Claim, Claims
 from kvorum.client.recipes.driver import first_event
 from kvorum.client.recipes.protocol import NextEvent
+from kvorum.client.recipes.waiting_line import Place, Standing, WaitingLine
 from kvorum.client.requests import Sort, key_range_of, range_request
 from kvorum.client.retry import CALL_BACKOFF
 from kvorum.client.values import Text, to_bytes
@@ -30,16 +34,31 @@ HIGHEST_PRIORITY = 65535
 MIN_ATTEMPT_S = 1.0
 """The time that `take` has for its requests, however short its timeout is."""
 
+MIN_LINE_WAIT_S = 10.0
+"""A `take` with a shorter timeout joins the line only after another consumer has beaten it to an item. Otherwise a
+program that polls an empty queue would write all the time."""
+
+
+class _Attempt(NamedTuple):
+    """The result of one attempt to take the head of a queue."""
+
+    item: bytes | None
+    revision: int = 0
+    """Without an item, the next attempt is due once the queue has had a put after this revision."""
+    is_beaten: bool = False
+    """Whether another consumer has taken the head first."""
+
 
 class AsyncQueue:
     """A FIFO queue. Each item goes to one consumer, and is deleted when it is taken."""
 
     _sort: Sort = "modified"
 
-    def __init__(self, core: Core, name: Text) -> None:
+    def __init__(self, core: Core, new_lease: Callable[[], AsyncLease], name: Text) -> None:
         self._core = core
         self.name = to_bytes(name)
         self._prefix = self.name + b"/"
+        self._line = WaitingLine(core, new_lease, self._prefix)
 
     async def put(self, item: Text, *, timeout: Timeout = ...) -> None:
         """Add an item."""
@@ -66,33 +85,55 @@ class AsyncQueue:
     async def _take(self, timeout: float | None, undo: Undo) -> bytes:
         deadline = Deadline(timeout)
         claims = Claims.of(self._core, self._prefix)
-        while True:
-            remaining_s = deadline.remaining_s
-            attempt_s = self._core.timeout_s if remaining_s is None else max(remaining_s, MIN_ATTEMPT_S)
-            item, revision = await self._take_head(claims, Deadline(attempt_s), undo)
-            if item is not None:
-                return item
-            put = rpc.WatchCreateRequest(
-                key=self._prefix,
-                range_end=end_of_prefix(self._prefix),
-                start_revision=revision + 1,
-                filters=[rpc.WatchCreateRequest.NODELETE],
-            )
-            claims.waiters += 1
-            try:
-                async with asyncio.timeout(deadline.remaining_s):
-                    await first_event(self._core, NextEvent((put,)))
-            except TimeoutError:
+        place = Place(self._line)
+        wants_place = timeout is None or timeout >= MIN_LINE_WAIT_S
+        try:
+            while True:
+                remaining_s = deadline.remaining_s
+                attempt_s = self._core.timeout_s if remaining_s is None else max(remaining_s, MIN_ATTEMPT_S)
+                attempt = await self._take_head(claims, Deadline(attempt_s), undo, place.key)
+                if attempt.item is not None:
+                    return attempt.item
+                if attempt.is_beaten and (deadline.is_expired or not place.may_join):
+                    continue
+                await self._wait_for_turn(claims, place, attempt.revision, deadline, wants_place or attempt.is_beaten)
+                wants_place = True
+        finally:
+            place.leave()
+
+    async def _wait_for_turn(
+        self, claims: Claims, place: Place, revision: int, deadline: Deadline, wants_place: bool
+    ) -> None:
+        """Returns when the next attempt is due, or raises Timeout."""
+        put = rpc.WatchCreateRequest(
+            key=self._prefix,
+            range_end=end_of_prefix(self._prefix),
+            start_revision=revision + 1,
+            filters=[rpc.WatchCreateRequest.NODELETE],
+        )
+        claims.waiters += 1
+        try:
+            async with asyncio.timeout(deadline.remaining_s):
+                if wants_place and place.may_join and not deadline.is_expired and await place.wait_until_first():
+                    return
+                await first_event(self._core, NextEvent((put,)))
+        except TimeoutError:
+            if place.standing is not Standing.BEHIND:
                 raise TimedOut("timed out waiting for an item", Code.DEADLINE_EXCEEDED) from None
-            finally:
-                claims.waiters -= 1
+            place.leave()  # The first in line may have died beside an item, so this call gets a last attempt.
+        finally:
+            claims.waiters -= 1
 
     async def _take_now(self, timeout: Timeout, undo: Undo) -> bytes | None:
         deadline = Deadline(self._core.resolve_timeout(timeout))
-        return (await self._take_head(Claims.of(self._core, self._prefix), deadline, undo))[0]
+        claims = Claims.of(self._core, self._prefix)
+        while True:
+            attempt = await self._take_head(claims, deadline, undo)
+            if not attempt.is_beaten:
+                return attempt.item
 
-    async def _take_head(self, claims: Claims, deadline: Deadline, undo: Undo) -> tuple[bytes | None, int]:
-        """The item, or the revision at which the queue was empty."""
+    async def _take_head(self, claims: Claims, deadline: Deadline, undo: Undo, place_key: bytes = b"") -> _Attempt:
+        """`place_key` is deleted with the item, so that the line moves on even if the caller then blocks or dies."""
         core = self._core
         first = range_request(key_range_of(prefix=self._prefix), sort=self._sort, limit=1)
         while True:
@@ -102,22 +143,25 @@ class AsyncQueue:
                 raise Closed("the client is closed", Code.CANCELLED)
             if claims.abandoned:
                 claim = claims.adopt()
-            elif reply.kvs:
-                head = reply.kvs[0]
-                position = head.key.removeprefix(self._prefix).rpartition(b"/")[0], head.mod_revision
-                deleting = core.cleanup.spawn(self._delete(head, deadline))
-                claim = Claim(head, position, deleting, partial(self._put_back, head))
-            else:
-                return None, reply.header.revision
-            if await _settle(claims, claim, deadline, undo):
-                return claim.item.value, 0
+                if await _settle(claims, claim, deadline, undo):
+                    return _Attempt(claim.item.value)
+                continue
+            if not reply.kvs:
+                return _Attempt(None, reply.header.revision)
+            head = reply.kvs[0]
+            position = head.key.removeprefix(self._prefix).rpartition(b"/")[0], head.mod_revision
+            deleting = core.cleanup.spawn(self._delete(head, deadline, place_key))
+            if await _settle(claims, Claim(head, position, deleting, partial(self._put_back, head)), deadline, undo):
+                return _Attempt(head.value)
+            return _Attempt(None, head.mod_revision - 1, is_beaten=True)
 
-    async def _delete(self, head: mvcc.KeyValue, deadline: Deadline) -> bool:
+    async def _delete(self, head: mvcc.KeyValue, deadline: Deadline, place_key: bytes) -> bool:
         """Deletes the first item, and returns whether this client has taken it.
 
         The call may outlast the caller's deadline, because only its response shows which client has the item.
         """
-        txn = Txn([Key(head.key).mod_revision == head.mod_revision], [Delete(head.key)])
+        deletes = [Delete(key) for key in (head.key, place_key) if key]
+        txn = Txn([Key(head.key).mod_revision == head.mod_revision], deletes)
         remaining_s = deadline.remaining_s
         timeout_s = None if remaining_s is None else max(remaining_s, self._core.timeout_s or 0, DEFAULT_TIMEOUT_S)
         return (await self._core.call(api.TXN, txn.to_request(), timeout=timeout_s)).succeeded

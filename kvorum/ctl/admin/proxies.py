@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from functools import cache
 
-from kvorum import EtcdError
+from kvorum import Client, EtcdError, Timeout, Unavailable
+from kvorum.base.cli.client_variables import variables_of
 from kvorum.base.cli.commands import CommandFailed, Invocation
 from kvorum.base.escapes import escape
 from kvorum.base.protocol.identities import TenantMark
@@ -17,6 +19,7 @@ from kvorum.client.copies import require_serving
 from kvorum.client.operator_api import LIST, LIST_CLIENTS
 from kvorum.client.retry_loop import TOOL_STEP, with_retries
 from kvorum.ctl.session import Session, create_client
+from kvorum.errors import Code
 from kvorum.pb.clients_pb2 import ClientQuery, ServerProcess
 from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.pb.rpc_pb2 import MemberListRequest
@@ -26,14 +29,21 @@ from kvorum.tools.source.network import ClusterConnection
 
 
 def find_tenant(invocation: Invocation) -> tuple[TenantMark, list[str]]:
-    """The mark of the keyspace in --tenant, and the URLs of the running proxies. Raises CommandFailed."""
+    """The mark of the keyspace in --tenant, and the URLs of the tenant's proxies. Raises CommandFailed.
+
+    Those are the running ones, unless --endpoints names no member. The variables then name the members.
+    """
+    has_flag = "endpoints" in invocation.flags.changed
     session = Session(invocation)
     name = invocation.flags["tenant"]
+    given_proxies = _switch_to_members(session) if has_flag else []
     catalog: Catalog = session.call(ListRequest(names=[name]), method=LIST)
     try:
         entry = require_serving(catalog, name)
     except EtcdError as error:
         raise CommandFailed(error.message) from None
+    if given_proxies:
+        return TenantMark(name, entry.lineage), given_proxies
 
     async def find_urls() -> set[str]:
         async with aclosing(create_client(ClusterConnection, session.cluster_client_kwargs | {"role": "member"})) as db:
@@ -43,6 +53,28 @@ def find_tenant(invocation: Invocation) -> tuple[TenantMark, list[str]]:
         return TenantMark(name, entry.lineage), sorted(asyncio.run(find_urls()) - {""})
     except ReplicationError as error:
         raise CommandFailed(str(error)) from None
+
+
+def _switch_to_members(session: Session) -> list[str]:
+    """If --endpoints names no member, returns it, and points the session at the endpoints of the variables.
+
+    An endpoint that does not respond counts as a proxy, because it may be the gateway on the tenant's machine.
+    """
+    given = list(session.endpoints)
+    variable = next(filter(os.environ.get, variables_of("endpoints")), "")
+    with create_client(Client, session.cluster_client_kwargs) as client:
+        try:
+            client.call(LIST, ListRequest(names=[session.flags["tenant"]]))
+            return []
+        except EtcdError as error:
+            if not (error.code == Code.UNIMPLEMENTED or isinstance(error, Unavailable | Timeout)):
+                return []  # The command's own call reports it.
+            if not variable:
+                hint = "If --endpoints names proxies, set ETCDCTL_ENDPOINTS to the members, as root's file env does."
+                raise CommandFailed(f"--tenant reads the keyspace from a member: {error}", hint=hint) from None
+    print(f"--endpoints reaches no member, so the keyspace is read from {variable}.", file=sys.stderr)
+    session.endpoints = tuple(filter(None, map(str.strip, os.environ[variable].split(","))))
+    return given
 
 
 async def running_proxies(cluster: Connection, consequence: str) -> list[ServerProcess]:

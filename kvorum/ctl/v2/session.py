@@ -8,9 +8,10 @@ from collections.abc import Callable, Mapping
 from functools import cache, cached_property, partial
 from typing import Final, NamedTuple
 
+from kvorum.base.cli.client_variables import PREFIXES
 from kvorum.base.cli.commands import EXIT_FAILED, CommandFailed, Invocation, format_os_error
 from kvorum.base.cli.flags import ParsedFlags
-from kvorum.ctl.settings import PREFIXES, Tls, User, reject_keyspace
+from kvorum.ctl.settings import Tls, User, reject_keyspace
 from kvorum.ctl.text.stdin import prompt_password
 from kvorum.ctl.tls_hints import register_cluster, tls_hint, warn_of_certificate
 from kvorum.ctl.v2.commands import DEFAULT_ENDPOINTS, FORMATS

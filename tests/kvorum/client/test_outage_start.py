@@ -1,12 +1,13 @@
 """A program can start during an outage: `live` from its cache, and `live` and `register` by waiting."""
 
+import asyncio
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvorum import Client, LiveSnapshot, PermissionDenied, Timeout, Unavailable
+from kvorum import AsyncClient, Client, LiveSnapshot, LockLost, PermissionDenied, Timeout, Unavailable
 from kvorum.client.recipes import live_cache
 from kvorum.client.recipes.live import AsyncLive
 from kvorum.client.recipes.live_cache import LiveCache, Origin
@@ -134,3 +135,40 @@ def test_live_and_register_wait_for_the_cluster_only_if_asked():
         member.start()
         live, _, instance = (future.result(DEADLINE_S) for future in waiting)
         wait_for(lambda: "c/a" in live and instance.registered)
+
+
+@pytest.mark.slow
+@pytest.mark.live
+def test_locks_and_campaigns_wait_for_the_cluster_only_if_asked():
+    with start_kvorum() as member, ThreadPoolExecutor(16) as pool, Client(member.address, timeout=0.3) as db:
+        member.stop()
+        kinds = (db.lock, db.read_lock, db.write_lock, db.campaign)
+        locks = [kind(f"{kind.__name__}{wait}", ttl=600, wait=wait) for kind in kinds for wait in (DEADLINE_S, None)]
+        waiting = [pool.submit(lock.acquire) for lock in locks]
+        for failing in [pool.submit(kind("a", **wait).acquire) for kind in kinds for wait in ({}, {"wait": 0.7})]:
+            assert isinstance(failing.exception(DEADLINE_S), Unavailable | Timeout)
+        assert not any(future.done() for future in waiting)
+        member.start()
+        assert all(future.result(DEADLINE_S).locked for future in waiting)
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(("wait", "has_lapsed"), [(None, True), (DEADLINE_S, True), (..., True), (None, False)])
+def test_waiter_queues_again_only_with_wait_and_after_its_lease_has_lapsed(db, wait, has_lapsed):
+    async def main():
+        async with AsyncClient(db.endpoints, timeout=DEADLINE_S) as client:
+            holder = await client.lock("l", ttl=600).acquire()
+            waiter = asyncio.create_task(client.lock("l", ttl=600, wait=wait).acquire())
+            while not (waiters := (await client.lock_info("l")).waiters):
+                await asyncio.sleep(0.001)
+            renewer = client._renewer
+            lose = renewer._on_lapsed if has_lapsed else renewer._mark_lost
+            lose(renewer._renewals_by_id[waiters[0].lease_id])
+            await holder.release()
+            if has_lapsed and wait is not ...:
+                assert (await waiter).lease_id != waiters[0].lease_id
+            else:
+                with pytest.raises(LockLost):
+                    await waiter
+
+    asyncio.run(main())

@@ -15,12 +15,12 @@ from contextlib import suppress
 from subprocess import DEVNULL, PIPE
 from typing import Final
 
+from kvorum.base.cli.client_variables import PREFIXES
 from kvorum.base.cli.commands import format_os_error
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.tables import format_size
 from kvorum.base.runtime.pinned_code import bootstrap_code, pinned_fds
 from kvorum.base.runtime.utf8 import UTF8_MODE
-from kvorum.ctl.settings import PREFIXES
 from kvorum.tools.backup.interfaces import BackupError, Damage
 from kvorum.tools.backup.reader import Backup
 from kvorum.tools.backup.stores.objects import Objects

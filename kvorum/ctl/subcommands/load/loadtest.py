@@ -11,6 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
+from kvorum.base.cli.client_variables import PREFIXES
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed, Invocation
 from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.help import align_columns, help_page
@@ -18,7 +19,7 @@ from kvorum.base.runtime.durable_files import is_writable
 from kvorum.base.runtime.utf8 import UTF8_MODE
 from kvorum.ctl.flags import GLOBAL_FLAGS
 from kvorum.ctl.session import Session
-from kvorum.ctl.settings import PREFIXES, env_variable, format_flag_value
+from kvorum.ctl.settings import env_variable, format_flag_value
 from kvorum.ctl.subcommands.load.locust_config import configured_options, is_enabled, split_locustfiles
 from kvorum.locust import catalog
 

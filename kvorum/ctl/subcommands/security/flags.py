@@ -102,8 +102,8 @@ SECRET: Final = Command(
                 "certificate has none, and is also valid for a server. `. DIR/env` makes kvorumctl and etcdctl use "
                 "the certificate, and the --endpoints of this command. Files of an earlier run are replaced. The "
                 "holder of a --proxy credential can act as any tenant and any user but root. --tenant reads the "
-                "keyspace from the cluster, as its operator. With several names or --names-file, each gets the "
-                "directory DIR/NAME."
+                "keyspace from the cluster, as its operator: at ETCDCTL_ENDPOINTS, if --endpoints names proxies. With "
+                "several names or --names-file, each gets the directory DIR/NAME."
             ),
         ),
         Command(
