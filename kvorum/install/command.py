@@ -23,7 +23,7 @@ from kvorum.install.configure import Request
 from kvorum.install.execute import execute
 from kvorum.install.host import Host, this_release
 from kvorum.install.interfaces import EtcdOptions, Machine
-from kvorum.install.layout import GATEWAY, MEMBER, SERVERS, Role
+from kvorum.install.layout import AGENT, GATEWAY, MEMBER, SERVERS, Role
 from kvorum.node.datadir import DataDirError
 from kvorum.node.flags import command_line
 from kvorum.node.flags.table import FLAGS as MEMBER_FLAGS
@@ -66,23 +66,33 @@ _ROLES: Final = {
 }
 """Each role's server, and an example of its flags."""
 
+_INSTALL_SERVERS: Final = tuple(
+    Command(
+        name,
+        f"Install a {name}. It takes the flags of `{server} --help`.",
+        f"{__name__}:install",
+        flags=_MEMBER_FLAGS if name == "member" else (),
+        forwards_flags=True,
+        example=example,
+    )
+    for name, (server, example) in _ROLES.items()
+)
+_INSTALL_AGENT: Final = Command(
+    AGENT.name,
+    "Run `kvorumctl render` and `kvorumctl register` for the entries of a file.",
+    f"{__name__}:install_agent",
+    flags=(text("file", f"The agent's file, which replaces {AGENT.settings_file}; by default that one.", short="f"),),
+    long_help="Only the entries that have changed restart. Those that the file no longer has are removed.",
+    example="--file agent.yaml",
+)
+
 INSTALL: Final = Command(
     "install",
     "Run a server under systemd with the defaults for production, or change its flags.",
     flags=_INSTALL_FLAGS,
     long_help="Given flags change, and omitted ones stay. An empty value removes a setting.",
     is_strict=True,
-    commands=tuple(
-        Command(
-            name,
-            f"Install a {name}. It takes the flags of `{server} --help`.",
-            f"{__name__}:install",
-            flags=_MEMBER_FLAGS if name == "member" else (),
-            forwards_flags=True,
-            example=example,
-        )
-        for name, (server, example) in _ROLES.items()
-    ),
+    commands=(*_INSTALL_SERVERS, _INSTALL_AGENT),
 )
 UPGRADE: Final = Command(
     "upgrade",
@@ -93,7 +103,7 @@ UPGRADE: Final = Command(
 )
 UNINSTALL: Final = Command(
     "uninstall",
-    "Stop a member, proxy, gateway or backup, and remove its unit. Data, settings and keys stay.",
+    "Stop a member, proxy, gateway, backup or agent, and remove its unit. Data, settings and keys stay.",
     f"{__name__}:uninstall",
     "ROLE",
     _COMMON_FLAGS,
@@ -126,6 +136,17 @@ def install(call: Invocation) -> None:
         _run(call, "Removed the member, and started etcd.", lambda changes, _host: takeover.abort(changes, etcd.unit))
     else:
         _run(call, outcome, make_plan)
+
+
+def install_agent(call: Invocation) -> None:
+    call.require_arguments(0, "install agent takes no arguments: name its file with --file")
+    file = call.flags["file"]
+    if "file" in call.flags.changed and not Path(file).is_file():
+        raise BadFlag(f"--file: {file!r} is not a file")
+    for name in call.flags.changed - {"file", "dry-run", "write-out"}:
+        raise BadFlag(f"--{name} is only for servers")
+    outcome = f"Installed the agent with release {__version__}. Its settings are in {AGENT.settings_file}."
+    _run(call, outcome, lambda changes, host: plan.install_agent(changes, this_release(host), file))
 
 
 def _client_files(flags: ParsedFlags) -> dict[str, str]:
@@ -164,9 +185,10 @@ def renew(call: Invocation) -> None:
 
 
 def _role_named(name: str) -> Role:
-    if name not in _ROLES:
-        raise BadFlag(f"ROLE must be one of {', '.join(_ROLES)}")
-    return next(role for role in SERVERS if role.name == name)
+    roles = {role.name: role for role in (*SERVERS, AGENT)}
+    if name not in roles:
+        raise BadFlag(f"ROLE must be one of {', '.join(roles)}")
+    return roles[name]
 
 
 def read_flags(role: Role, words: Sequence[str]) -> dict[str, str]:

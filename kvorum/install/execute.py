@@ -194,7 +194,8 @@ def _await_ready(step: steps.AwaitReady, timeout_s: float) -> None:
             raise _failure(step, "has exited", invocation)
         problem = unit["StatusText"] or "it is starting, or waits for a quorum"
         if unit["ActiveState"] == "active" and not (problem := _health_problem(step.health_url)):
-            return report(f"{step.unit} is ready")
+            status = unit["StatusText"] if step.shows_status else ""
+            return report(f"{step.unit} runs: {status}" if status else f"{step.unit} is ready")
         if not step.must_serve and (unit["StatusText"] or time.monotonic() > deadline):
             return report(f"{step.unit} runs, but does not serve yet: {problem.removeprefix('waiting: ')}")
         if time.monotonic() > deadline:

@@ -86,9 +86,11 @@ class Host:
         except KeyError:
             return False
 
-    def can_access(self, user: str, path: str, access: str = "r", groups: Sequence[str] = ()) -> bool:
+    def can_access(
+        self, user: str, path: str, access: str = "r", groups: Sequence[str] = (), *, is_sandboxed: bool = True
+    ) -> bool:
         """The kernel decides, so that groups and ACLs count."""
-        if is_within(path, *HIDDEN) or is_within(os.path.realpath(path), *HIDDEN):
+        if is_sandboxed and (is_within(path, *HIDDEN) or is_within(os.path.realpath(path), *HIDDEN)):
             return False
         uid, gid = account(user) if self.has_user(user) else (_NOBODY, _NOBODY)
         group_ids = [*os.getgrouplist(user, gid), *map(_group_id, groups)]

@@ -166,7 +166,9 @@ class Machine(Protocol):
     def is_owner(self, user: str, path: str) -> bool:
         """Whether this user, who may not exist yet, owns an existing path."""
 
-    def can_access(self, user: str, path: str, access: str = "r", groups: Sequence[str] = ()) -> bool:
+    def can_access(
+        self, user: str, path: str, access: str = "r", groups: Sequence[str] = (), *, is_sandboxed: bool = True
+    ) -> bool:
         """Whether a unit of this user, who may not exist yet, has the access `r`, `w` or `x` to an existing path."""
 
     def is_read_only(self, path: str) -> bool:

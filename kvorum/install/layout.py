@@ -149,10 +149,12 @@ BACKUP: Final = Role(
 
 ETCD_DROP_IN: Final = f"{MEMBER.unit_file}.d/00-etcd.conf"
 """The directives that the member has from etcd's unit. It sorts first, so that other drop-ins override it."""
+AGENT: Final = Role("agent", "kvorum-agent", user="root", settings_suffix="yaml", is_server=False)
+"""Its file names its user and its units."""
 
 SERVERS: Final = (MEMBER, PROXY, GATEWAY, BACKUP)
 """The roles of `kvorum install`, in the order of an upgrade."""
-ROLES: Final = (*SERVERS, *MEMBER.companions, RENEWAL)
+ROLES: Final = (*SERVERS, *MEMBER.companions, RENEWAL, AGENT)
 
 
 def is_within(path: str, *directories: str) -> bool:

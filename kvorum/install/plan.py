@@ -4,12 +4,12 @@ import shlex
 from typing import Final
 
 from kvorum.base.cli.commands import CommandFailed
-from kvorum.install import leaked_files, releases, removal, renewal, server_file
+from kvorum.install import agent, leaked_files, releases, removal, renewal, server_file
 from kvorum.install.changes import Changes
 from kvorum.install.configure import Configured, Request
 from kvorum.install.configure_member import END_RECOVERY
 from kvorum.install.interfaces import Machine, Release, Values
-from kvorum.install.layout import BACKUP, CURRENT, GATEWAY, MEMBER, RENEWAL, ROLES, ROOT_CREDENTIALS, Role
+from kvorum.install.layout import AGENT, BACKUP, CURRENT, GATEWAY, MEMBER, RENEWAL, ROLES, ROOT_CREDENTIALS, Role
 from kvorum.install.record import read_record
 from kvorum.install.role_plan import plan_role
 from kvorum.node.join.waiting import CERTIFICATE_HINT
@@ -41,6 +41,16 @@ def install_role(changes: Changes, request: Request) -> None:
         changes.notes.append("Other roles on this machine run another release, until you run `kvorum upgrade`.")
     _check_file_systems(changes)
     changes.notes.append(f"Next: {_next_step(changes, role, request.given, configured)}.")
+
+
+def install_agent(changes: Changes, release: Release, file: str) -> None:
+    """Installs the agent from a file. Without one, it applies the installed file again."""
+    for other in ROLES:
+        if changes.machine.link_target(other.link) not in ("", release.path):
+            _check_is_not_newer(changes.machine, other, release)
+    agent.plan_agent(changes, Request(AGENT, release, {"file": file} if file else {}, enables=True))
+    _check_file_systems(changes)
+    changes.notes.append(f"Next: see `systemctl status '{AGENT.unit}-*'`.")
 
 
 def _check_is_not_newer(machine: Machine, role: Role, release: Release) -> None:
@@ -113,7 +123,7 @@ def upgrade(changes: Changes, release: Release) -> None:
 def _plan_upgrade(changes: Changes, role: Role, release: Release) -> None:
     """An error names the role, because the operator has given no flags that it could refer to."""
     try:
-        plan_role(changes, Request(role, release))
+        (agent.plan_agent if role == AGENT else plan_role)(changes, Request(role, release))
     except CommandFailed as error:
         hint = error.hint or f"Its settings are in {role.settings_file}. Correct that, and run this command again."
         raise CommandFailed(f"cannot upgrade {role.unit}: {error.text}", hint=f"Nothing was changed. {hint}") from None
@@ -134,6 +144,9 @@ def uninstall(changes: Changes, role: Role) -> None:
     """Stops a role and removes its units. Its data, settings and keys stay, and the notes list them."""
     remains = removal.find_remains(changes, role)
     removal.stop(changes, role, remains.member)
+    if role == AGENT:
+        agent.remove_entries(changes)
+        remains = remains._replace(paths=[*remains.paths, agent.VARIABLES_FILE, agent.CACHES])
     edited_units = removal.remove_units(changes, role)
     if role == MEMBER:
         edited_units += renewal.remove_timer(changes)

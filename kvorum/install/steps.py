@@ -139,6 +139,8 @@ class AwaitReady(Step):
     health_url: str = ""
     good_release: str = ""
     """The path of the release to go back to, if this step starts a newer one."""
+    shows_status: bool = False
+    """Whether the status that a ready unit has sent may be an error."""
 
 
 @dataclass

@@ -115,8 +115,8 @@ class FakeMachine:
     def has_user(self, user):
         return user in self.users
 
-    def can_access(self, user, path, access="r", groups=()):
-        if path not in self.files or is_within(path, *HIDDEN):
+    def can_access(self, user, path, access="r", groups=(), is_sandboxed=True):
+        if path not in self.files or (is_sandboxed and is_within(path, *HIDDEN)):
             return False
         owners = {self.files[str(each)].owner for each in (path, *PurePath(path).parents)}
         return owners <= {"", user, *groups} and (access != "w" or self.files[path].owner == user)

@@ -46,6 +46,9 @@ from kvorum.tools.tasks import gather_or_cancel
 
 assert sys.platform != "win32"
 
+START_LIMIT_S: Final = 10.0
+"""During an outage without a cache, systemd is told after this time that the command has started."""
+
 _ONLY_WHILE_RUNNING: Final = ("report", "splay", "delay")
 _ONLY_WITH_REPORT: Final = ("agent", "ttl")
 
@@ -166,8 +169,15 @@ async def _apply_once(sources: Sequence[Source], renderer: Renderer) -> None:
 async def _follow(session: Session, sources: Sequence[Source], renderer: Renderer, reporter: Reporter | None) -> None:
     pace = Pace(seconds_of(session, "delay", may_be_zero=True), seconds_of(session, "splay", may_be_zero=True))
 
+    def on_start_limit() -> None:
+        if any(source.is_opening for source in sources):
+            _notify_systemd("Waiting for the cluster")
+
+    start_limit = asyncio.get_running_loop().call_later(START_LIMIT_S, on_start_limit)
+
     def on_result(report: Report) -> None:
-        _notify_systemd(report)
+        start_limit.cancel()
+        _notify_systemd(report.error or "The files are current")
         if reporter is not None:
             reporter.submit(report)
 
@@ -176,11 +186,11 @@ async def _follow(session: Session, sources: Sequence[Source], renderer: Rendere
         await gather_or_cancel(*tasks, *([] if reporter is None else [reporter.run()]))
 
 
-def _notify_systemd(report: Report) -> None:
+def _notify_systemd(status: str) -> None:
     """A unit of the type `notify` has started after the first attempt, so that its service can wait for the files."""
     if path := os.environ.get("NOTIFY_SOCKET"):
         try:
-            notify(path, f"READY=1\nSTATUS={report.error or 'The files are current'}".encode())
+            notify(path, f"READY=1\nSTATUS={status}".encode())
         except OSError as error:
             log.warn(f"Warning: cannot notify systemd: {error.strerror}")
 
