@@ -22,6 +22,8 @@ from kvorum.install.units import quoted_path
 VARIABLES_FILE: Final = f"{ETC}/agent.env"
 CACHES: Final = "/var/cache/kvorum-agent"
 
+_EXIT_TERMINATED: Final = 143
+"""The exit code of `register` if SIGTERM has ended its program."""
 _ENTRY_UNIT_FILE: Final = re.compile(rf"({AGENT.unit}-(?:render|register)-.+)\.service")
 _HEADER: Final = "# `kvorum install agent` overwrites this file. Put your own settings in a drop-in.\n"
 
@@ -182,6 +184,7 @@ KillMode=mixed
 Restart=always
 RestartSec=5s
 RestartPreventExitStatus={EXIT_BAD_ARGUMENTS}
+SuccessExitStatus={_EXIT_TERMINATED}
 """
 
 

@@ -54,7 +54,7 @@ class AsyncQueue:
 
     _sort: Sort = "modified"
 
-    def __init__(self, core: Core, new_lease: Callable[[], AsyncLease], name: Text) -> None:
+    def __init__(self, core: Core, new_lease: Callable[[int], AsyncLease], name: Text) -> None:
         self._core = core
         self.name = to_bytes(name)
         self._prefix = self.name + b"/"

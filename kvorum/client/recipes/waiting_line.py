@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
+from typing import Final
 
 from kvorum.client.core import Core
 from kvorum.client.exceptions import EtcdError
@@ -19,9 +20,12 @@ from kvorum.client.recipes.driver import run_recipe
 from kvorum.client.settings import log
 from kvorum.errors import ApiError, Code
 
+PLACE_TTL_S: Final = 10
+"""How long a consumer that has crashed can hold up those behind it."""
+
 
 class WaitingLine:
-    def __init__(self, core: Core, new_lease: Callable[[], AsyncLease], queue_prefix: bytes) -> None:
+    def __init__(self, core: Core, new_lease: Callable[[int], AsyncLease], queue_prefix: bytes) -> None:
         self.core = core
         self.new_lease = new_lease
         self.name = b"__" + queue_prefix + b"waiters"
@@ -52,7 +56,7 @@ class Place:
     async def wait_until_first(self) -> bool:
         """Joins the line, and returns whether it has become first after waiting for others."""
         line = self._line
-        lease = line.new_lease()
+        lease = line.new_lease(PLACE_TTL_S)
         try:
             await lease._open(..., self._undo)
             self.standing = Standing.BEHIND

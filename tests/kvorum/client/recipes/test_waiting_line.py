@@ -16,7 +16,8 @@ LINE = "__jobs/waiters/"
 
 
 @pytest.fixture
-def member():
+def member(monkeypatch):
+    monkeypatch.setattr("kvorum.client.recipes.waiting_line.PLACE_TTL_S", 600)
     with start_in_process() as member:
         yield member
 
