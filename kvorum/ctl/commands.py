@@ -5,7 +5,7 @@ from typing import Final
 from kvorum.base.cli import completion
 from kvorum.base.cli.commands import Command
 from kvorum.base.cli.flags import Flag, duration, number, switch, text
-from kvorum.ctl.flags import ALL_FORMATS, FROM_URL, GLOBAL_FLAGS, KEY_FILE, TO_REVISION, TO_TIME, YES
+from kvorum.ctl.flags import AGAINST, ALL_FORMATS, FROM_URL, GLOBAL_FLAGS, KEY_FILE, TO_REVISION, TO_TIME, YES
 from kvorum.ctl.guide import arrange
 from kvorum.ctl.subcommands.cluster.flags import CLUSTER
 from kvorum.ctl.subcommands.copying.flags import BACKUP, MIGRATE, REPLICA
@@ -550,6 +550,9 @@ ROOT: Final = Command(
                 number("max-users", "Highest number of users that --find-max tries.", 10_000),
                 text("html", "File for locust's report; the default is loadtest-SCENARIO-TIME.html."),
                 switch("web", "Serve locust's web UI on localhost, and start runs from there."),
+                *AGAINST,
+                text("max-slowdown", "With --against, the highest slowdown that counts as not slower.", "10%"),
+                number("max-rounds", "With --against, the highest number of rounds on each target.", 20),
             ),
             long_help=(
                 "Needs the extra `kvorum[loadtest]`. Other options go to the scenario, or to locust, such as "

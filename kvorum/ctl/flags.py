@@ -65,7 +65,16 @@ def cluster_flags(flag: str, role: str, endpoints: str = "gRPC endpoints") -> tu
 TARGET_FLAGS: Final = cluster_flags("to", "target")
 
 SOURCE: Final = (*cluster_flags("source", "source"), text("source-keyspace", "Named keyspace of a kvorum source."))
-OTHER_CLUSTER: Final = (*SOURCE, *TARGET_FLAGS)
+AGAINST: Final = (
+    Flag("against", STRINGS, (), "Compare with the target at these comma-separated endpoints, in alternating rounds."),
+    text("against-cacert", "CA bundle for verifying the other target's certificates."),
+    text("against-cert", "TLS client certificate file for the other target (mTLS)."),
+    text("against-key", "TLS private key file for --against-cert."),
+    text("against-user", "User of the other target, as NAME or NAME:PASSWORD."),
+    text("against-password", "Password for --against-user."),
+    text("against-keyspace", "Named keyspace of the other target."),
+)
+OTHER_CLUSTER: Final = (*SOURCE, *TARGET_FLAGS, *AGAINST)
 """Like the global flags, these have environment variables."""
 
 SETTINGS: Final = (

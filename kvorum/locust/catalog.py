@@ -9,6 +9,9 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 MISSING_EXTRA: Final = "load tests need locust. With the path of kvorum's source: pip install './kvorum[loadtest]'"
+FINE_PERCENTILES: Final = "KVORUM_LOADTEST_FINE_PERCENTILES"
+"""The variable with which a comparison has its rounds measure more exactly than in whole milliseconds."""
+
 DEFAULT_PREFIX: Final = "loadtest/"
 EMPTY_PREFIX: Final = "--prefix must not be empty: it separates temporary keys from your data"
 

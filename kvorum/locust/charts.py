@@ -3,13 +3,14 @@
 The charts are inline SVG, so that the report stays one file that needs no network.
 """
 
-import html
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
+from kvorum.locust.pages import table
+from kvorum.locust.report import format_ms
 from kvorum.locust.search import Step, latest
-from kvorum.locust.steps import COLUMNS, cells
+from kvorum.locust.steps import COLUMNS, cells, step_name
 
 _WIDTH: Final = 560
 _HEIGHT: Final = 300
@@ -30,21 +31,34 @@ def steps_html(steps: Sequence[Step], max_p99_ms: float) -> str:
         throughput["events"] = lambda step: step.events_per_s
     latency: Series = {"p50": lambda step: step.p50_ms, "p99": lambda step: step.p99_ms}
     by_users = latest(steps)
-    rows = [_row("th", COLUMNS), *(_row("td", cells(step)) for step in steps)]
     return (
         _chart("Throughput per second", by_users, throughput, 0)
         + _chart("Latency of the slowest operation, in ms", by_users, latency, max_p99_ms)
-        + "<p>Hollow points are steps that failed. The statistics below the table are of one step.</p>"
-        + f'<table id="steps" style="margin-bottom: 24px">{"".join(rows)}</table>'
+        + "<p>Hollow points are steps that failed.</p>"
+        + table("steps", COLUMNS, map(cells, steps), ["result"])
     )
 
 
-def _row(tag: str, values: Sequence[str]) -> str:
-    def cell(text: str, side: str) -> str:
-        return f'<{tag} style="padding: 2px 10px; text-align: {side}">{html.escape(text)}</{tag}>'
-
-    numbers = "".join(cell(text, "right") for text in values[:-1])
-    return f"<tr>{numbers}{cell(values[-1], 'left')}</tr>"
+def operations_html(step: Step, results: Mapping[str, Any]) -> str:
+    """One step's rows and errors, from its `results`."""
+    latencies = ("p50", "p90", "p99", "max")
+    rows = [
+        (
+            one["type"],
+            one["name"],
+            f"{one['count']:,}",
+            f"{one['failures']:,}",
+            *(format_ms(one[key]) for key in latencies),
+        )
+        for one in results["operations"]
+    ]
+    columns = ("type", "name", "count", "failures", *(f"{key} ms" for key in latencies))
+    errors = [(f"{one['count']:,}", one["error"]) for one in results["errors"]]
+    return (
+        f"<h2>Operations of {step_name(step)}</h2>"
+        + table("operations", columns, rows, ["type", "name"])
+        + (table("errors", ("count", "error"), errors, ["error"]) if errors else "")
+    )
 
 
 def _ticks(highest: float) -> list[int]:

@@ -31,6 +31,7 @@ from kvorum.client.interfaces import Timeout
 from kvorum.client.layers.namespace import PrefixedCore
 from kvorum.client.watch import parse_cancel_reason
 from kvorum.errors import Code
+from kvorum.locust.pace import Pace
 from kvorum.locust.report import CALL, CONNECTION, STREAM
 from kvorum.pb import rpc_pb2 as rpc
 
@@ -175,6 +176,9 @@ class ReportingCore(PrefixedCore):
         self.connection = connection
         self.run = connection.run
         self.event_observer = self.run.on_event_read
+        self.pace: Pace | None = None
+        """The schedule of the user's tasks, if it requests a rate."""
+        self._last_call = ""
         self.calls_begun = self.calls_ended = 0
         self.leases: set[int] = set()
         """The leases that this user may still hold. They are revoked when it stops."""
@@ -213,7 +217,13 @@ class ReportingCore(PrefixedCore):
         run = self.run
         if isinstance(request, rpc.LeaseRevokeRequest):
             run.live_leases.discard(request.ID)
-        sent_at, started_at = run.clock.now(), time.perf_counter()
+        pace = self.pace
+        late_s = 0.0 if pace is None else pace.late_s
+        sent_at = run.clock.now() - late_s
+        started_at = time.perf_counter() - late_s
+        if pace is not None:
+            pace.on_call_begun(time.perf_counter())
+        self._last_call = name
         self.calls_begun += 1
         try:
             reply: Any = await super().call(method, request, endpoint=endpoint, timeout=timeout)
@@ -230,6 +240,8 @@ class ReportingCore(PrefixedCore):
             raise
         finally:
             self.calls_ended += 1
+            if pace is not None:
+                pace.on_call_ended(time.perf_counter())
         seconds = time.perf_counter() - started_at
         if isinstance(reply, rpc.LeaseGrantResponse):
             self.leases.add(reply.ID)
@@ -241,6 +253,13 @@ class ReportingCore(PrefixedCore):
             run.on_own_write(reply.header.revision, sent_at, group)
         run.reporter.record(CALL, name, seconds, reply.ByteSize())
         return reply  # type: ignore[no-any-return]
+
+    def report_missed_tasks(self) -> int:
+        """Counts each task that still waits for the cluster as a call like the last. Returns their number."""
+        waits_s = [] if self.pace is None else self.pace.missed_waits_s(time.perf_counter())
+        for wait_s in waits_s:
+            self.run.reporter.record_missed(self._last_call, wait_s)
+        return len(waits_s)
 
     def rewrite_watch_response(self, reply: rpc.WatchResponse) -> rpc.WatchResponse:
         if reply.compact_revision:

@@ -54,8 +54,10 @@ class FindMax:
             raise CommandFailed(f"--max-users must be at least {minimum} for this load", EXIT_BAD_ARGUMENTS)
         self._search = Search(options.num_users or 1, minimum, maximum)
         self.steps: list[Step] = []
-        self._statistics: dict[int, tuple[dict[str, Any], dict[int, Any]]] = {}
-        """Locust's statistics and exceptions, by the users of their step."""
+        self._statistics: list[tuple[dict[str, Any], dict[int, Any]]] = []
+        """Locust's statistics and exceptions of each step."""
+        self.shown_step: Step | None = None
+        """The step that locust's statistics describe at the end. After a signal, they describe an unfinished one."""
         options.num_users = self._search.next_users(self.steps)
         if logging.getLogger().level == logging.INFO:  # locust's lines for each ramp would bury the table
             logging.getLogger("locust.runners").setLevel(logging.WARNING)
@@ -98,7 +100,7 @@ class FindMax:
         except Exception:  # the process must not wait forever
             log.exception("The search cannot continue")
         if not self._coordinator.is_interrupted:
-            self._show_statistics(self.violating_step or self.answer.held)
+            self._show_statistics(self.violating_step or self.answer.held or next(reversed(self.steps), None))
             self._runner.quit()
 
     def exit_code(self) -> int:
@@ -117,7 +119,7 @@ class FindMax:
             print(table_line(COLUMNS), file=sys.stderr)
         print(table_line(cells(step)), file=sys.stderr, flush=True)
         self.steps.append(step)
-        self._statistics[step.users] = dict(vars(runner.stats)), runner.exceptions  # a new run replaces the objects
+        self._statistics.append((dict(vars(runner.stats)), runner.exceptions))  # a new run replaces the objects
 
     def _start_step(self, users: int) -> None:
         if not self._coordinator.is_interrupted:
@@ -152,6 +154,6 @@ class FindMax:
     def _show_statistics(self, step: Step | None) -> None:
         """Makes locust's tables and report show this step instead of the last one."""
         if step is not None:
-            statistics, self._runner.exceptions = self._statistics[step.users]
+            statistics, self._runner.exceptions = self._statistics[self.steps.index(step)]
             vars(self._runner.stats).update(statistics)
-            self._coordinator.step = step
+            self._coordinator.step = self.shown_step = step

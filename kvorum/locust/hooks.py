@@ -25,24 +25,25 @@ from typing import Any, Final, NoReturn
 import flask
 import gevent
 from gevent.event import AsyncResult
-from locust import argument_parser, events
+from locust import events, stats
 from locust.argument_parser import LocustArgumentParser
 from locust.env import Environment
 from locust.runners import STATE_SPAWNING, MasterRunner, WorkerRunner
 
 from kvorum.base.cli.commands import CommandFailed, print_error
 from kvorum.base.durations import parse_duration_ns
-from kvorum.locust.catalog import DEFAULT_PREFIX, RESULT_OPTIONS
-from kvorum.locust.charts import steps_html
+from kvorum.locust.catalog import DEFAULT_PREFIX, FINE_PERCENTILES, RESULT_OPTIONS
+from kvorum.locust.charts import operations_html, steps_html
 from kvorum.locust.coordinator import INTERRUPTED_PEER_TIMEOUT_S, Coordinator
 from kvorum.locust.csv_files import patch_locust
 from kvorum.locust.duration import Duration
 from kvorum.locust.find_max import FindMax, check_options
 from kvorum.locust.forks import Forks
+from kvorum.locust.pages import page
 from kvorum.locust.report import Reporter, keep_violations_on_reset, log, results, with_verdict
 from kvorum.locust.run import POLL_S, Run, options_of
 from kvorum.locust.search import SATURATED
-from kvorum.locust.steps import answer_figures, rate_figures, step_figures
+from kvorum.locust.steps import answer_figures, rate_figures, step_figures, step_name
 from kvorum.locust.usage import Usage
 from kvorum.locust.wait_times import is_from_locust
 from kvorum.locust.worker import Worker
@@ -111,8 +112,8 @@ def _tune_process() -> None:
     log.setLevel(logging.getLogger().level)
     # asyncio allocates 256 KiB for each TLS connection.
     asyncio.sslproto.SSLProtocol.max_size = _TLS_BUFFER_BYTES
-    # Before locust 2.48, a worker calls this for every option of every spawn message, which stalls its users.
-    argument_parser.default_args_dict = functools.cache(argument_parser.default_args_dict)
+    if FINE_PERCENTILES in os.environ:
+        stats.bucket_response_time = lambda response_time: float(f"{response_time:.3g}")  # type: ignore[assignment,return-value]
     if sys.platform == "linux":
         import resource
 
@@ -244,10 +245,18 @@ class _Process:
         if not self.node.started_runs:
             return
         if self._options.html_file and (report := Path(self._options.html_file)).is_file():
-            charts = "" if self._find_max is None else steps_html(self._find_max.steps, self._options.max_p99)
-            report.write_bytes(with_verdict(report.read_bytes(), verdict, lines, charts))
+            if self._find_max is None:
+                report.write_bytes(with_verdict(report.read_bytes(), verdict, lines))
+            else:
+                body = steps_html(self._find_max.steps, self._options.max_p99) + self._shown_step_html()
+                report.write_text(page(verdict, lines, body), encoding="utf-8")
             lines.append(f"Report: {self._options.html_file}")
         print(*lines, verdict, sep="\n", file=sys.stderr, flush=True)
+
+    def _shown_step_html(self) -> str:
+        assert self._find_max is not None
+        step = self._find_max.shown_step
+        return "" if step is None else operations_html(step, results(self._environment.stats))
 
     def _on_web_response(self, response: flask.Response) -> flask.Response:
         if flask.request.path.endswith("/stats/report"):
@@ -281,7 +290,12 @@ class _Process:
         return Usage() if self.node.step is None else self.node.step.usage
 
     def _summary(self) -> list[str]:
-        return [*([f"Rate: {self._usage.rate_text}"] if self._usage.requested_rate else []), *self._warnings()]
+        lines = []
+        if self._find_max is not None and (step := self._find_max.shown_step) is not None:
+            lines.append(f"The statistics are of {step_name(step)}.")
+        if self._usage.requested_rate:
+            lines.append(f"Rate: {self._usage.rate_text}")
+        return lines + self._warnings()
 
     def _warnings(self) -> list[str]:
         assert isinstance(self.node, Coordinator)
@@ -295,6 +309,11 @@ class _Process:
             lines.append(
                 f"Warning: only {started} of {users} users were running at the end. All must start within the run's "
                 "duration: see --spawn-rate."
+            )
+        if missed := self._usage.missed_tasks:
+            lines.append(
+                f"Warning: the cluster was behind at the end. The statistics include {missed:,} calls that were due, "
+                "with the time that they had waited."
             )
         if saturation >= SATURATION_WARNING:
             lines.append(

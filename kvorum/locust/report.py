@@ -68,6 +68,15 @@ class Reporter:
             age_s = 0.0 if kind == LOCK or seconds is None else seconds
             if time.perf_counter() - age_s < self.measure_from:
                 return
+        self._add_to_row(kind, name, seconds, size_bytes, error)
+
+    def record_missed(self, name: str, waited_s: float) -> None:
+        """Reports the wait of a call that was due, but never made. It is no success."""
+        self._add_to_row(CALL, name, waited_s, 0, None)
+
+    def _add_to_row(
+        self, kind: str, name: str, seconds: float | None, size_bytes: int, error: Exception | None
+    ) -> None:
         self._fire(
             request_type=kind,
             name=name,
@@ -148,7 +157,11 @@ def unmet_requirements(
     latencies = [(entry.get_response_time_percentile(0.99), *key) for key, entry in succeeded.items()]
     for p99_ms, name, kind in sorted(latencies, reverse=True):  # a step is described by its first failure
         if max_p99_ms and kind in latency_kinds(is_search=is_search) and p99_ms > max_p99_ms:
-            yield "--max-p99", f"the p99 of {name} is {p99_ms} ms, above {max_p99_ms:g} ms"
+            yield "--max-p99", f"the p99 of {name} is {format_ms(p99_ms)} ms, above {max_p99_ms:g} ms"
+
+
+def format_ms(milliseconds: float) -> str:
+    return f"{milliseconds:,.0f}" if milliseconds >= 100 else f"{round(milliseconds, 1):g}"
 
 
 def shortfalls(usage: Usage, users: int, min_fraction: float) -> Iterator[str]:
@@ -159,10 +172,10 @@ def shortfalls(usage: Usage, users: int, min_fraction: float) -> Iterator[str]:
         yield f"the users ran only {usage.rate_text}"
 
 
-def with_verdict(report: bytes, verdict: str, warnings: Sequence[str], charts: str = "") -> bytes:
+def with_verdict(report: bytes, verdict: str, warnings: Sequence[str]) -> bytes:
     """Adds a heading to locust's HTML report, above the element that its script fills."""
     text = f"<h1>{html.escape(verdict)}</h1>" + "".join(f"<p>{html.escape(line)}</p>" for line in warnings)
-    header = f'<header id="verdict" style="max-width: 1200px; margin: auto; padding: 0 24px">{text}{charts}</header>'
+    header = f'<header id="verdict" style="max-width: 1200px; margin: auto; padding: 0 24px">{text}</header>'
     return report.replace(b'<div id="root">', header.encode() + b'<div id="root">', 1)
 
 

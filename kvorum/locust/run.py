@@ -287,7 +287,8 @@ class Run:
             gevent.sleep(POLL_S)
 
     def _drain(self) -> None:
-        self._final_usage = self.usage()
+        missed_tasks = sum(client.core.report_missed_tasks() for client in self._clients)
+        self._final_usage = self.usage()._replace(missed_tasks=missed_tasks)
         self.stopped.set()
         runner = self.environment.runner
         assert runner is not None

@@ -1,10 +1,11 @@
 """Searches for the highest number of users that a cluster holds (--find-max). It does no I/O.
 
 A *step* is one run with a fixed number of users, which *holds* if nothing fails. The search doubles the users until a
-step fails, and then bisects between the highest step that held and the lowest that failed. If that one is an
-outlier, it is repeated once, and its second result counts.
+step fails, and then bisects between the highest step that held and the lowest that failed. It then repeats both. If a
+repetition disagrees, it goes on from there, and the answer may be a range.
 """
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from enum import Enum
 from typing import Final, NamedTuple
@@ -15,8 +16,7 @@ PRECISION: Final = 0.05
 """The search ends when the lowest failed step is this close to the answer. Repeated runs differ by about as much."""
 SATURATED: Final = 0.1
 """The fraction of a run from which a process that lacks CPU dominates the upper percentiles."""
-_OUTLIER_FACTOR: Final = 2
-"""A p99 that rises by this factor at the boundary may come from a single stall, and not from the few further users."""
+RUNS_AT_BOUNDARY: Final = 2
 _TIMEOUT_P99_MS: Final = 1000
 """From this latency on, errors may be timeouts."""
 
@@ -86,11 +86,13 @@ def _saturation_text(usage: Usage) -> str:
 
 
 class Answer(NamedTuple):
-    """The highest step that held, and the lowest that failed. `cause` is None while the search is unfinished."""
+    """The highest step that always held, and the lowest above `up_to`. `cause` is None until the search has ended."""
 
     held: Step | None
     failed: Step | None
     cause: Cause | None
+    up_to: int = 0
+    """The most users that held at least once."""
 
     @property
     def is_lower_bound(self) -> bool:
@@ -99,10 +101,10 @@ class Answer(NamedTuple):
     @property
     def text(self) -> str:
         if self.held is None:
-            text = "no step held"
+            text = f"no step held reliably, though one with {self.up_to:,} users did" if self.up_to else "no step held"
         else:
-            users = f"{self.held.users:,} user{'s' if self.held.users > 1 else ''}"
-            text = f"holds {'at least ' if self.is_lower_bound else ''}{users}"
+            users = f"{self.held.users:,}" + (f" to {self.up_to:,}" if self.up_to > self.held.users else "")
+            text = f"holds {'at least ' if self.is_lower_bound else ''}{users} user{'s' if self.up_to > 1 else ''}"
         if self.cause is None:
             return text
         text += f", limited by {self.cause.limit.value}"
@@ -118,43 +120,75 @@ class Search(NamedTuple):
 
     def next_users(self, steps: Sequence[Step]) -> int | None:
         """Returns the users of the step after these, or None if the search is over."""
-        held, failed = _boundary(steps)
         if steps and steps[-1].is_final:
             return None
-        if held is None:
-            if failed is None:
-                return min(max(self.first, self.minimum), self.maximum)
-            return max(failed.users // 2, self.minimum) if failed.users > self.minimum else None
-        if failed is None:
-            return min(2 * held.users, self.maximum) if held.users < self.maximum else None
-        is_narrow = failed.users - held.users <= max(1, PRECISION * held.users)
-        if not is_narrow:
-            return (held.users + failed.users) // 2
-        is_outlier = set(failed.failures) == {Limit.LATENCY} and failed.p99_ms > _OUTLIER_FACTOR * held.p99_ms
-        was_repeated = sum(step.users == failed.users for step in steps) > 1
-        return failed.users if is_outlier and not was_repeated else None
+        levels = _Levels(steps)
+        return self._narrow(levels.up_to, levels.failed_above) or levels.unconfirmed
+
+    def _narrow(self, held: int, failed: int) -> int | None:
+        """Returns the users that narrow the boundary between these two, of which 0 is unknown."""
+        if not (held or failed):
+            return min(max(self.first, self.minimum), self.maximum)
+        if not held:
+            return max(failed // 2, self.minimum) if failed > self.minimum else None
+        if not failed:
+            return min(2 * held, self.maximum) if held < self.maximum else None
+        return (held + failed) // 2 if failed - held > max(1, PRECISION * held) else None
 
     def answer(self, steps: Sequence[Step]) -> Answer:
-        held, failed = _boundary(steps)
+        levels = _Levels(steps)
+        failed = levels.failure
+        answer = Answer(levels.reliable, failed, None, levels.up_to)
         if self.next_users(steps) is not None:
-            return Answer(held, failed, None)
+            return answer
         if failed is None:
-            return Answer(held, None, Cause(Limit.MAXIMUM, ""))
-        if steps[-1].is_final:  # the boundary is not narrow, so only the generator's failure gives a true answer
-            cause = failed.cause
-            return Answer(held, failed, cause if cause is not None and cause.limit is Limit.GENERATOR else None)
-        return Answer(held, failed, failed.cause)
+            return answer._replace(cause=Cause(Limit.MAXIMUM, ""))
+        if steps[-1].is_final and not _is_due_to_generator(failed):  # the boundary is not narrow
+            return answer
+        return answer._replace(cause=failed.cause)
+
+
+class _Levels:
+    """The steps by their users."""
+
+    def __init__(self, steps: Sequence[Step]) -> None:
+        self._runs: defaultdict[int, list[Step]] = defaultdict(list)
+        for step in steps:
+            self._runs[step.users].append(step)
+        self.up_to = max((step.users for step in steps if not step.failures), default=0)
+        """The most users that have held at least once, or 0."""
+        self.failed_above = min((step.users for step in steps if step.users > self.up_to), default=0)
+        """The next more users, which have always failed, or 0."""
+
+    @property
+    def reliable(self) -> Step | None:
+        """The last step with the most users that have always held. It makes a stall at fewer users irrelevant."""
+        held = [runs[-1] for runs in self._runs.values() if not any(step.failures for step in runs)]
+        return max(held, key=lambda step: step.users, default=None)
+
+    @property
+    def failure(self) -> Step | None:
+        """The step that names the limit. One that the cluster has failed proves more than one of the generator."""
+        return min(self._runs.get(self.failed_above, ()), key=_is_due_to_generator, default=None)
+
+    @property
+    def unconfirmed(self) -> int | None:
+        """The users of a step at the boundary that must be repeated."""
+        failure = self.failure
+        if failure is None or Limit.CHECK in failure.failures:  # there is no boundary, or the search fails anyway
+            return None
+        reliable = self.reliable
+        for users in (self.failed_above, reliable.users if reliable else 0):
+            if users and len(self._runs[users]) < RUNS_AT_BOUNDARY:
+                return users
+        return None
+
+
+def _is_due_to_generator(step: Step) -> bool:
+    return step.cause is not None and step.cause.limit is Limit.GENERATOR
 
 
 def latest(steps: Sequence[Step]) -> list[Step]:
-    """Returns the steps that no repetition has replaced, in the order of their users."""
+    """Returns the last step of each number of users, in the order of their users."""
     by_users = {step.users: step for step in steps}
     return [by_users[users] for users in sorted(by_users)]
-
-
-def _boundary(steps: Sequence[Step]) -> tuple[Step | None, Step | None]:
-    """Returns the highest step that held, and the lowest that failed."""
-    steps = latest(steps)
-    held = max((step for step in steps if not step.failures), key=lambda step: step.users, default=None)
-    failed = min((step for step in steps if step.failures), key=lambda step: step.users, default=None)
-    return held, failed

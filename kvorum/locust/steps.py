@@ -8,7 +8,7 @@ from typing import Any, Final
 from locust.runners import Runner
 
 from kvorum.locust.checks import ViolationKind
-from kvorum.locust.report import CALL, CHECK, EVENT, RETRY, latency_kinds
+from kvorum.locust.report import CALL, CHECK, EVENT, RETRY, format_ms, latency_kinds
 from kvorum.locust.search import Answer, Limit, Step, unmeasured_shortfall
 from kvorum.locust.usage import Usage, format_rate
 
@@ -32,6 +32,7 @@ def measure_step(runner: Runner, users: int, usage: Usage, *, is_search: bool) -
 
     def rate(kind: str) -> float:
         successes = sum(entry.num_requests - entry.num_failures for entry in rows if entry.method == kind)
+        successes -= usage.missed_tasks if kind == CALL else 0
         return successes / usage.seconds if usage.seconds else 0.0
 
     failures: dict[Limit, str] = {}
@@ -83,15 +84,20 @@ def cells(step: Step) -> tuple[str, ...]:
         f"{step.users:,}",
         format_rate(step.calls_per_s),
         format_rate(step.events_per_s),
-        f"{step.p50_ms:,}",
-        f"{step.p99_ms:,}",
+        format_ms(step.p50_ms),
+        format_ms(step.p99_ms),
         f"{usage.achieved_rate / usage.requested_rate:.0%}" if usage.requested_rate else "-",
         "held" if cause is None else f"{cause.limit.value}: {cause.detail}",
     )
 
 
+def step_name(step: Step) -> str:
+    users = f"{step.users:,} user{'s' if step.users > 1 else ''}"
+    return f"the step with {users}, which {'failed' if step.failures else 'held'}"
+
+
 def table_line(values: tuple[str, ...]) -> str:
-    return "".join(f"{value:>9}" for value in values[:-1]) + f"  {values[-1]}"
+    return "".join(f" {value:>8}" for value in values[:-1]) + f"  {values[-1]}"
 
 
 def rate_figures(usage: Usage) -> dict[str, float] | None:
@@ -118,6 +124,7 @@ def step_figures(step: Step) -> dict[str, Any]:
 def answer_figures(answer: Answer) -> dict[str, Any]:
     return {
         "users": 0 if answer.held is None else answer.held.users,
+        "up_to": answer.up_to,
         "at_least": answer.is_lower_bound,
         "limit": None if answer.cause is None else answer.cause.limit.name.lower(),
     }

@@ -1,4 +1,4 @@
-"""Paces a load test's users, and compares the load that they generated with the requested one. It does no I/O."""
+"""Compares the load that a test's users generated with the requested one. It does no I/O."""
 
 from collections import defaultdict
 from collections.abc import Iterable
@@ -25,6 +25,8 @@ class Usage(NamedTuple):
     """The p99 of the time for which the busiest process worked without a break."""
     has_think_time: bool = False
     """Whether some users wait between their tasks without requesting a rate, so that no shortfall of theirs shows."""
+    missed_tasks: int = 0
+    """The tasks that still waited for the cluster at the end. Each counts among the latencies, but was no call."""
 
     def falls_short(self, min_fraction: float) -> bool:
         """Returns whether the users achieved less than this fraction of the requested rate."""
@@ -54,21 +56,8 @@ def combine(usages: Iterable[Usage]) -> Usage:
         saturation=max(part.saturation for part in parts),
         stall_s=max(part.stall_s for part in parts),
         has_think_time=any(part.has_think_time for part in parts),
+        missed_tasks=sum(part.missed_tasks for part in parts),
     )
-
-
-class Pace:
-    """The schedule of one user's tasks. A late user continues at once, but does not make up for missed tasks."""
-
-    def __init__(self, rate: float, now: float, phase: float) -> None:
-        """`phase`, from 0 to 1, shifts the schedule. Users that start together would otherwise call in bursts."""
-        self._period_s = 1 / rate
-        self._due_at = now + (phase - 0.5) * self._period_s
-
-    def wait_s(self, now: float) -> float:
-        """Returns the time until the next task."""
-        self._due_at = max(self._due_at + self._period_s, now)
-        return self._due_at - now
 
 
 @dataclass(slots=True)

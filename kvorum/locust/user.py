@@ -7,6 +7,7 @@ creates after the run has stopped never starts.
 
 import random
 import time
+from functools import partial
 from typing import Any, ClassVar
 
 import gevent
@@ -18,9 +19,9 @@ from locust.env import Environment
 from kvorum.client.blocking.client import Client
 from kvorum.locust.client import ReportingClient
 from kvorum.locust.hooks import current_run
+from kvorum.locust.pace import Pace
 from kvorum.locust.run import Run
 from kvorum.locust.timing import Saturation
-from kvorum.locust.usage import Pace
 from kvorum.locust.wait_times import paced_rate
 
 
@@ -49,6 +50,7 @@ class User(locust.User):
         self._rate = rate = self._requested_rate() if self._own_rate is None else self._own_rate
         self._pace = Pace(rate, time.perf_counter(), random.random()) if rate > 0 else None
         self.client = self._connect(run)
+        self.client.core.pace = self._pace
 
     @classmethod
     def prepare(cls, client: Client) -> None:
@@ -66,14 +68,13 @@ class User(locust.User):
         return self._pace.wait_s(time.perf_counter())
 
     def start(self, group: Group) -> Any:
-        run, wait_time = self._run, self.wait_time
+        run = self._run
+        wait_time = partial(User.wait_time, self) if self._own_rate else self.wait_time  # locust's would drop tasks
 
         def after_task() -> float:
             run.starting_users.discard(self.client.core)
             wait_s = wait_time()
-            if self._own_rate:
-                run.tasks.on_paced_task(type(self))
-            elif wait_s:
+            if wait_s:
                 run.tasks.on_wait(type(self))
             return wait_s
 

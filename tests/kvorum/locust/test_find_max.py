@@ -43,11 +43,12 @@ def test_search_of_a_locustfile_on_workers_stops_at_a_failed_check_and_plots_its
     verdict = "load test: FAILED: holds 2 users, limited by a failed check at 3: Guests: too many"
     assert test.output.endswith(f"{verdict}\n") and test.figures["verdict"] == verdict
     assert [(step["users"], step["limit"]) for step in test.figures["steps"]] == [(2, None), (4, "check"), (3, "check")]
-    assert test.figures["answer"] == {"users": 2, "at_least": False, "limit": "check"}
+    assert test.figures["answer"] == {"users": 2, "up_to": 2, "at_least": False, "limit": "check"}
     report = (tmp_path / "report.html").read_text()
     throughput, latency = map(ElementTree.fromstring, re.findall(r'<svg role="img" aria-l.*?users" .*?</svg>', report))
     assert [point.get("fill") == "white" for point in throughput.iter("circle")] == [False, True, True]
     assert len(latency.findall("polyline")) == 2 and verdict in report
+    assert "<h2>Operations of the step with 4 users, which failed</h2>" in report and "<script" not in report
 
 
 @pytest.mark.full
@@ -62,7 +63,7 @@ def test_search_finds_the_capacity_of_a_throttled_member(writes_per_s, capacity,
         command(tmp_path, "mixed_kv", f"--endpoints={address}", *options) as test,
     ):
         test.expect_status(0)
-    assert test.figures["answer"] == {"users": capacity, "at_least": False, "limit": "latency"}, test.output
+    assert test.figures["answer"] == {"users": capacity, "up_to": capacity, "at_least": False, "limit": "latency"}
     assert test.figures["rates"]["requested"] == pytest.approx(10 * capacity) and test.errors == ""
 
 
@@ -79,7 +80,9 @@ def test_search_continues_after_a_step_has_used_up_a_tenants_rate(tmp_path):
         command(tmp_path, "mixed_kv", f"--endpoints={proxy.address}", *options) as test,
     ):
         test.expect_status(0)
-    assert re.search(r"holds [234] users, limited by an error .* requests_per_second is 25", test.figures["verdict"])
+    assert re.search(
+        r"holds [234]( to [345])? users, limited by an error .* requests_per_second is 25", test.figures["verdict"]
+    )
 
 
 @pytest.mark.full
@@ -137,7 +140,7 @@ def test_search_of_lock_contention_is_limited_by_the_wait_for_the_lock(endpoints
         test.process.wait(TIMEOUT_S)
     first = test.figures["steps"][0]
     assert first["limit"] == "latency" and first["slowest"] == "Lock acquire" and first["p99"] > 250, test.output
-    assert f"the p99 of Lock acquire is {first['p99']} ms" in first["detail"]
+    assert f"the p99 of Lock acquire is {first['p99']:,.0f} ms" in first["detail"]
 
 
 @pytest.mark.full

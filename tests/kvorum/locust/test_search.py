@@ -1,6 +1,8 @@
 """The search of --find-max, on models with a known capacity."""
 
 import itertools
+from collections import defaultdict
+from random import Random
 
 import pytest
 
@@ -14,12 +16,11 @@ def step(users, failures=(), p99_ms=10, is_final=False, **usage):
     return Step(users, Usage(10, **usage), users, 0, "Put", 1, p99_ms, dict.fromkeys(failures, "why"), is_final)
 
 
-def search(model, bounds=SEARCH, max_steps=15):
+def search(model, bounds=SEARCH, max_steps=17):
     steps = []
     while (users := bounds.next_users(steps)) is not None:
         assert bounds.minimum <= users <= bounds.maximum
-        earlier = [set(each.failures) for each in steps if each.users == users]
-        assert earlier in ([], [{Limit.LATENCY}])
+        assert sum(each.users == users for each in steps) < 2
         assert bounds.answer(steps).cause is None and bounds.answer(steps).is_lower_bound
         steps.append(model(users))
     assert len(steps) <= max_steps
@@ -45,20 +46,46 @@ def test_queue_holds_the_users_that_its_latency_formula_predicts(calls_per_s):
     assert search(queue).held.users == pytest.approx((calls_per_s - 46.05) / 10, rel=PRECISION)
 
 
-@pytest.mark.parametrize("stalled_step", range(12))
-def test_single_stall_does_not_change_the_answer(stalled_step):
+@pytest.mark.parametrize("stalled_step", range(13))
+def test_single_stall_at_most_widens_the_answer_to_a_narrow_range(stalled_step):
     numbers = itertools.count()
 
     def model(users):
         is_slow = next(numbers) == stalled_step or users > 1000
         return step(users, [Limit.LATENCY] * is_slow, 150 if is_slow else 25)
 
-    assert 1000 / (1 + PRECISION) <= search(model, max_steps=20).held.users <= 1000
+    answer = search(model, max_steps=24)
+    assert answer.held.users <= answer.up_to and 1000 / (1 + PRECISION) <= answer.up_to <= 1000
+    assert answer.held.users >= 1000 / (1 + 2 * PRECISION)
 
 
-def test_gradual_rise_of_the_latency_repeats_no_step():
+def test_both_sides_of_the_boundary_are_repeated():
     steps = [step(100, p99_ms=95), step(105, [Limit.LATENCY], 110)]
-    assert SEARCH.next_users(steps) is None
+    assert SEARCH.next_users(steps) == 105
+    assert SEARCH.next_users([*steps, steps[1]]) == 100
+    assert SEARCH.next_users(2 * steps) is None
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_steps_that_disagree_give_a_range(seed):
+    """Between 24 and 28 users, a step holds or fails by chance."""
+    random = Random(seed)
+    results = defaultdict(set)
+
+    def model(users):
+        fails = users > 28 or (users > 24 and random.random() < 0.5)
+        results[users].add(fails)
+        return step(users, [Limit.LATENCY] * fails)
+
+    answer = search(model)
+    assert results[answer.held.users] == {False} and results[answer.failed.users] == {True}
+    assert answer.held.users <= answer.up_to and 24 <= answer.up_to <= 28
+    assert (f" to {answer.up_to} users" in answer.text) == (len(results[answer.up_to]) == 2)
+
+
+def test_clusters_failure_names_the_limit_if_the_generator_caused_the_other():
+    steps = [step(24), step(24), step(25, [Limit.LATENCY], saturation=1), step(25, [Limit.LATENCY])]
+    assert SEARCH.answer(steps).text == "holds 24 users, limited by the latency at 25: why"
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from kvorum.locust.usage import Pace, TaskMeter, combine
+from kvorum.locust.pace import Pace
+from kvorum.locust.usage import TaskMeter, combine
 from kvorum.locust.warm_up import StartingUsers
 
 
@@ -63,7 +64,7 @@ def test_tasks_are_requested_only_while_a_user_runs_and_a_stall_after_a_reset_co
     assert usage.falls_short(0.9)
 
 
-def test_pace_keeps_its_phase_and_does_not_make_up_for_a_stall():
+def test_pace_keeps_its_phase_and_does_not_make_up_for_a_stall_of_the_generator():
     pace = Pace(0.5, now=0, phase=0.75)
     assert [pace.wait_s(now) for now in (0.5, 3, 20, 20.5)] == [2, 1.5, 0, 1.5]
 
@@ -91,3 +92,34 @@ def test_user_in_its_first_task_has_started_once_it_is_idle_or_out_of_time(count
         user.calls_begun, user.calls_ended = counts(poll)
         users.poll()
     assert not users
+
+
+def paced_latencies(frozen_at=0.0, frozen_s=0.0, paused_s=0.0):
+    """A user's latencies in 40 s at 10 tasks a second. Either the cluster freezes, or the generator pauses."""
+    pace, now, latencies = Pace(10, now=0, phase=0.5), 0.0, []
+    while now < 40:
+        pace.on_call_begun(now)
+        began_at, thawed_at = now, frozen_at + frozen_s
+        now = (thawed_at if frozen_at <= now < thawed_at else now) + 0.01
+        if now > 40:
+            return sorted([*latencies, pace.late_s + now - began_at, *pace.missed_waits_s(40)])
+        pace.on_call_ended(now)
+        latencies.append(pace.late_s + now - began_at)
+        now += pace.wait_s(now) + paused_s * (len(latencies) == 100)
+    return sorted(latencies)
+
+
+@pytest.mark.parametrize("frozen_at", [10.05, 38.05])
+def test_frozen_cluster_delays_every_task_that_was_due_meanwhile(frozen_at):
+    latencies = paced_latencies(frozen_at, frozen_s=2)
+    assert len(latencies) == pytest.approx(400, abs=2)
+    assert 1.4 < latencies[int(0.99 * len(latencies))] < 2 and latencies[300] == pytest.approx(0.01)
+
+
+def test_pause_of_the_generator_lowers_the_rate_and_raises_no_latency():
+    latencies = paced_latencies(paused_s=2)
+    assert len(latencies) == pytest.approx(380, abs=2) and latencies[-1] == pytest.approx(0.01)
+
+
+def test_slow_first_task_delays_no_other():
+    assert paced_latencies(frozen_at=0, frozen_s=2)[-2] == pytest.approx(0.01)

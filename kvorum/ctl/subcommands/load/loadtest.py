@@ -17,15 +17,23 @@ from kvorum.base.cli.flags import ParsedFlags
 from kvorum.base.cli.help import align_columns, help_page
 from kvorum.base.runtime.durable_files import is_writable
 from kvorum.base.runtime.utf8 import UTF8_MODE
-from kvorum.ctl.flags import GLOBAL_FLAGS
-from kvorum.ctl.session import Session
-from kvorum.ctl.settings import env_variable, format_flag_value
+from kvorum.ctl.flags import AGAINST, GLOBAL_FLAGS
+from kvorum.ctl.session import Session, client_kwargs
+from kvorum.ctl.settings import Tls, env_variable, format_flag_value, parse_user
 from kvorum.ctl.subcommands.load.locust_config import configured_options, is_enabled, split_locustfiles
 from kvorum.locust import catalog
 
 _MAX_SPAWN_RATE: Final = 100
 """Users per second; locust warns above it."""
 _SECOND_NS: Final = 1_000_000_000
+
+_ROUND_S: Final = 3
+"""The default duration of a comparison's rounds."""
+_COMPARISON_FLAGS: Final = ("max-slowdown", "max-rounds")
+_CREDENTIAL_FLAGS: Final = (
+    *("cacert", "cert", "key", "insecure-skip-tls-verify", "insecure-transport"),
+    *("user", "password", "auth-jwt-token", "keyspace", "keyspace-user"),
+)
 
 _RESOLVED_FLAGS: Final = (
     "endpoints",
@@ -66,12 +74,56 @@ def loadtest(invocation: Invocation) -> int:
     python = [sys.executable, *UTF8_MODE, "-P", *_launcher_options()]
     command = [*python, "-m", "locust", "-f", files, *defaults, *options]
     environment = _environment(session)
+    _check_comparison_flags(session.flags, configured)
+    if session.flags["against"]:
+        return _compare(session, locustfile.stem, command, [*defaults, *options], configured)
     sys.stdout.flush()
     if os.name == "posix":  # on Windows, exec would return to the shell at once
         os.execve(sys.executable, command, environment)
     with subprocess.Popen(command, env=environment) as locust:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # locust receives it too, and cleans up
         return locust.wait()
+
+
+def _check_comparison_flags(flags: ParsedFlags, configured: dict[str, str]) -> None:
+    if not flags["against"]:
+        if given := [name for name in (*(flag.name for flag in AGAINST), *_COMPARISON_FLAGS) if name in flags.changed]:
+            raise CommandFailed(f"--{given[0]} needs the endpoints of --against", EXIT_BAD_ARGUMENTS)
+        return
+    for name, is_set in (
+        ("--find-max", flags["find-max"] or is_enabled(configured, "find-max")),
+        ("the web UI", _interface_options(flags, configured) == ["--headful"]),
+        ("workers on other machines", is_enabled(configured, "master") or is_enabled(configured, "worker")),
+        ("--duration=0", not flags["duration"]),
+    ):
+        if is_set:
+            raise CommandFailed(f"--against cannot be combined with {name}", EXIT_BAD_ARGUMENTS)
+    if "figures" in configured and not is_writable(configured["figures"]):
+        raise CommandFailed(f"cannot write {configured['figures']}", EXIT_BAD_ARGUMENTS)
+
+
+def _compare(session: Session, name: str, command: list[str], options: list[str], configured: dict[str, str]) -> int:
+    """The other target gets none of the first one's credentials."""
+    from kvorum.ctl.subcommands.load.compare import Comparison, Target
+
+    flags = session.flags
+    files = {file: flags[f"against-{file}"] for file in ("cacert", "cert", "key")}
+    user = parse_user(flags["against-user"], flags["against-password"], "Password of the other target: ")
+    tls = Tls(files["cacert"], files["cert"], files["key"], verify=True) if any(files.values()) else None
+    endpoints = tuple(endpoint.strip() for endpoint in flags["against"] if endpoint.strip())
+    credentials = {**files, "keyspace": flags["against-keyspace"]}
+    if user is not None:
+        credentials |= {"user": user.name, "password": user.password}
+    variables = {flag.name: env_variable(flag) for flag in GLOBAL_FLAGS}
+    tested = Target(session.client_kwargs, _environment(session))
+    environment = dict(tested.environment)
+    for flag in _CREDENTIAL_FLAGS:
+        environment.pop(variables[flag], None)
+    environment |= {variables[flag]: value for flag, value in credentials.items() if value}
+    other = Target(client_kwargs(endpoints, tls, user, session.timeout_s, session.limits, "against-"), environment)
+    report = Path(_report_path(flags, name, configured))
+    figures = Path(configured["figures"]) if "figures" in configured else None
+    return Comparison(session, name, command, tested, other).run(report, figures, options)
 
 
 def _launcher_options() -> list[str]:
@@ -153,7 +205,9 @@ def _values_from_flags(session: Session, name: str, configured: dict[str, str]) 
     """Locust's options that correspond to a flag. The flag's default yields to a `configured` option."""
     flags = session.flags
     seconds = flags["duration"] // _SECOND_NS
-    report = flags["html"] or configured.get("html") or f"loadtest-{name}-{time.strftime('%Y%m%d-%H%M%S')}.html"
+    if flags["against"] and "duration" not in flags.changed:
+        seconds = _ROUND_S
+    report = _report_path(flags, name, configured)
     if not is_writable(report):
         raise CommandFailed(f"cannot write the report {report}: set --html", EXIT_BAD_ARGUMENTS)
     changed = flags.changed
@@ -173,6 +227,10 @@ def _values_from_flags(session: Session, name: str, configured: dict[str, str]) 
     if not seconds and "run-time" not in configured:
         del values["run-time"]
     return values
+
+
+def _report_path(flags: ParsedFlags, name: str, configured: dict[str, str]) -> str:
+    return str(flags["html"] or configured.get("html") or f"loadtest-{name}-{time.strftime('%Y%m%d-%H%M%S')}.html")
 
 
 def _interface_options(flags: ParsedFlags, configured: dict[str, str]) -> list[str]:
@@ -203,7 +261,7 @@ def _environment(session: Session) -> dict[str, str]:
         values |= {"user": kwargs["user"], "password": kwargs["password"]}
     if kwargs["keyspace_user"] is not None:
         values["keyspace-user"] = f"{kwargs['keyspace_user']}:{kwargs['keyspace_password']}"
-    inherited = {env_variable(flag, prefix) for flag in GLOBAL_FLAGS for prefix in PREFIXES}
+    inherited = {env_variable(flag, prefix) for flag in (*GLOBAL_FLAGS, *AGAINST) for prefix in PREFIXES}
     environment = {name: value for name, value in os.environ.items() if name not in inherited}
     if sys.flags.isolated:  # Python reads these even with -I
         environment.pop("PYTHONEXECUTABLE", None)

@@ -29,6 +29,7 @@ _OPTIONS: Final = {
     "--prefix": None,
     "--max-p99": None,
     "--find-max": None,
+    "--figures": None,
 }
 """The options for which `kvorumctl` has a default, or on which one depends, with their variables."""
 
