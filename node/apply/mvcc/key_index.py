@@ -3,9 +3,23 @@
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import chain
+from typing import Final
 from weakref import WeakSet
 
 from sortedcontainers import SortedList
+
+MAX_COPIED_KEYS: Final = 128
+"""A larger view copies no keys before it is read, because one transaction may open hundreds in a step."""
+
+
+def _parts_of(blocks: list[list[bytes]], start: int, end: int, reverse: bool) -> Iterator[Iterable[bytes]]:
+    """Yields the keys of each block, from `start` in the first one, and before `end` in the last."""
+    last = len(blocks) - 1
+    for number in range(last, -1, -1) if reverse else range(last + 1):
+        keys = blocks[number]
+        if number in (0, last):
+            keys = keys[start if number == 0 else 0 : end if number == last else None]
+        yield reversed(keys) if reverse else keys
 
 
 class KeyIndex(SortedList):  # type: ignore[misc]  # the package has no types
@@ -16,22 +30,25 @@ class KeyIndex(SortedList):  # type: ignore[misc]  # the package has no types
         super().__init__(keys)
         self.shared_blocks: set[int] = set()
         """By `id`."""
-        self._views: WeakSet[Iterator[list[bytes]]] = WeakSet()
+        self._views: WeakSet[Iterator[Iterable[bytes]]] = WeakSet()
 
     def view(self, first: int, last: int, *, reverse: bool = False) -> tuple[Iterable[bytes], bytes, bytes]:
-        """The keys at these positions as of now, and the lowest and the highest. It copies at most two blocks."""
-        first_block, start = self._pos(first)
-        if start + last - first <= len(self._lists[first_block]):
-            keys: list[bytes] = self._lists[first_block][start : start + last - first]
+        """The keys at these positions as of now, and the lowest and the highest."""
+        if last - first <= MAX_COPIED_KEYS:
+            keys: list[bytes] = self._copy(first, last)
             return reversed(keys) if reverse else keys, keys[0], keys[-1]
+        first_block, start = self._pos(first)
         last_block, end = self._pos(last - 1)
-        inner = self._lists[first_block + 1 : last_block]
-        blocks = [self._lists[first_block][start:], *inner, self._lists[last_block][: end + 1]]
-        source = (block for block in (reversed(blocks) if reverse else blocks))  # a generator can be referenced weakly
-        if inner:
-            self.shared_blocks.update(map(id, inner))
-            self._views.add(source)
-        return chain.from_iterable(map(reversed, source) if reverse else source), blocks[0][0], blocks[-1][-1]
+        blocks = self._lists[first_block : last_block + 1]
+        source = _parts_of(blocks, start, end + 1, reverse)
+        self.shared_blocks.update(map(id, blocks))
+        self._views.add(source)
+        return chain.from_iterable(source), blocks[0][start], blocks[-1][end]
+
+    def _copy(self, first: int, last: int) -> list[bytes]:
+        block, start = self._pos(first)
+        keys: list[bytes] = self._lists[block][start : start + last - first]
+        return keys if len(keys) == last - first else self[first:last]
 
     def unshare(self, key: bytes) -> None:
         """Copies the shared blocks that adding or removing the key may change: a small block joins its neighbour."""

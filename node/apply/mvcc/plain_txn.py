@@ -31,6 +31,8 @@ _COUNT_OF_ONE: Final = b" \x01"
 def choose_branch(mvcc: MvccState, request: TxnRequest, request_bytes: int) -> Branch | None:
     """Evaluates the compares, unless one needs a scan or the transaction may exceed one step."""
     compares = request.compare
+    if len(compares) > 1 and any(compare.range_end for compare in compares):  # their views would be opened twice
+        return None
     scans = open_compares(mvcc, compares) if 0 < len(compares) < steps.STEP_ROWS else []
     if scans:
         return None
