@@ -32,6 +32,7 @@ from locust.runners import STATE_SPAWNING, MasterRunner, WorkerRunner
 
 from kvorum.base.cli.commands import CommandFailed, print_error
 from kvorum.base.durations import parse_duration_ns
+from kvorum.ctl.subcommands.load.pages import page
 from kvorum.locust.catalog import DEFAULT_PREFIX, FINE_PERCENTILES, RESULT_OPTIONS
 from kvorum.locust.charts import operations_html, steps_html
 from kvorum.locust.coordinator import INTERRUPTED_PEER_TIMEOUT_S, Coordinator
@@ -39,7 +40,6 @@ from kvorum.locust.csv_files import patch_locust
 from kvorum.locust.duration import Duration
 from kvorum.locust.find_max import FindMax, check_options
 from kvorum.locust.forks import Forks
-from kvorum.locust.pages import page
 from kvorum.locust.report import Reporter, keep_violations_on_reset, log, results, with_verdict
 from kvorum.locust.run import POLL_S, Run, options_of
 from kvorum.locust.search import SATURATED

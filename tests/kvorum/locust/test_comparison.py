@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from kvorum.locust.comparison import Round, Row, Verdict, _t_quantile, ratios_of, verdict_of
+from kvorum.ctl.subcommands.load.comparison import Round, Row, Verdict, _t_quantile, ratios_of, verdict_of
 from tests.kvorum.locust.runs import command
 from tests.kvorum.locust.throttle import throttled
 

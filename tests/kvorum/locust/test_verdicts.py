@@ -4,6 +4,7 @@ import contextlib
 import json
 import re
 import signal
+import time
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
@@ -11,6 +12,8 @@ import pytest
 
 from loadtest.harness.launcher import Port, wait_until
 from tests.kvorum.locust.runs import TIMEOUT_S, command, running
+from tests.servers import start_kvorum
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.real_exec, pytest.mark.full]
 
@@ -196,3 +199,17 @@ def test_scenario_runs_with_a_shape(status, endpoints, tmp_path):
             test.process.send_signal(signal.SIGINT)
         test.expect_status(status)
     assert "the shape has 3 users" in test.output
+
+
+@pytest.mark.timed
+def test_frozen_member_fails_the_latency_limit_of_a_paced_run(tmp_path):
+    """Only one call in a thousand is in flight during the freeze, but an eighth of all are due then."""
+    options = ("--users=1", "--user-rate=100", "--duration=12s", "--keys=1", "--read-ratio=0", "--max-p99=500ms")
+    with start_kvorum() as member, member.client() as db:  # noqa: SIM117
+        with command(tmp_path, "mixed_kv", f"--endpoints={member.address}", *options, "--min-rate=0") as test:
+            wait_for(lambda: db.status().revision > 100)
+            member.suspend()
+            time.sleep(1.5)
+            member.resume()
+            test.expect_status(1)
+    assert re.search(r"the p99 of Put is 1,\d00 ms, above 500 ms", test.output), test.output

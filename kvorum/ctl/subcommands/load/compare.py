@@ -17,9 +17,9 @@ from kvorum import __version__
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.help import align_columns
 from kvorum.ctl.session import Session
-from kvorum.locust import pages
+from kvorum.ctl.subcommands.load import pages
+from kvorum.ctl.subcommands.load.comparison import MIN_PAIRS, Pair, Ratio, Round, Row, Verdict, ratios_of, verdict_of
 from kvorum.locust.catalog import FINE_PERCENTILES
-from kvorum.locust.comparison import MIN_PAIRS, Pair, Ratio, Round, Row, Verdict, ratios_of, verdict_of
 from kvorum.tools.scrape import Sample, http_context, read_metrics, sum_series
 
 EXIT_INTERRUPTED: Final = 130

@@ -5,7 +5,7 @@ import math
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from kvorum.locust.comparison import Ratio
+from kvorum.ctl.subcommands.load.comparison import Ratio
 
 RATIO_COLUMNS: Final = ("measure", "ratio", "from", "to")
 
