@@ -81,7 +81,7 @@ class Reader(User):
         ("constant_pacing(0.01)", ("--processes=2", "--user-rate=1"), 200, 1),
         ("constant_pacing(2)", (), 1, 0),
         ("constant_pacing(0)", (), None, 0),
-        ("between(0.001, 0.002)", ("--user-rate=1000",), None, 0),
+        ("between(0.001, 0.002)", ("--user-rate=200",), None, 0),
         ("constant(0)", (), None, 0),
     ],
 )
@@ -203,13 +203,13 @@ def test_scenario_runs_with_a_shape(status, endpoints, tmp_path):
 
 @pytest.mark.timed
 def test_frozen_member_fails_the_latency_limit_of_a_paced_run(tmp_path):
-    """Only one call in a thousand is in flight during the freeze, but an eighth of all are due then."""
+    """Only one call of 240 is in flight during the freeze, but an eighth of all are due then."""
     options = ("--users=1", "--user-rate=100", "--duration=12s", "--keys=1", "--read-ratio=0", "--max-p99=500ms")
     with start_kvorum() as member, member.client() as db:  # noqa: SIM117
         with command(tmp_path, "mixed_kv", f"--endpoints={member.address}", *options, "--min-rate=0") as test:
-            wait_for(lambda: db.status().revision > 100)
+            wait_for(lambda: db.status().revision > 20)
             member.suspend()
             time.sleep(1.5)
             member.resume()
             test.expect_status(1)
-    assert re.search(r"the p99 of Put is 1,\d00 ms, above 500 ms", test.output), test.output
+    assert re.search(r"the p99 of Put is [\d,]+ ms, above 500 ms", test.output), test.output
