@@ -19,6 +19,7 @@ COMMANDS = {
     "proxy-hang": ("proxy_hang", "Check that a proxy delivers the events of a million watches"),
     "replication": ("cutover.bench", "Measure replication's catch-up rate, lag and cutover pause (needs Go)"),
     "restarts": ("standalone.rolling_restart", "Check that rolling restarts lose no put, watch or lease"),
+    "rollout": ("fleet.rollout", "Measure the time of a rollout to reporting agents, and an idle renderer"),
     "scenario": ("run_scenario", "Run a locust scenario against a member, a proxy or a gateway"),
     "soak": ("standalone.soak", "Check that memory, disk use and p99 stay flat for 30 minutes of load (needs Go)"),
     "speed": ("speed.bench", "Measure a release's archive beside etcd, and write the manual's figures (needs Go)"),
