@@ -17,7 +17,7 @@ from kvorum.base.cli.security_settings import is_security_setting
 from kvorum.base.sizes import parse_size
 from kvorum.base.telemetry.log import JOURNAL
 from kvorum.base.telemetry.streams import STREAM_NAMES
-from kvorum.install import output, own_files, plan, renewal, server_file, takeover
+from kvorum.install import output, own_files, peer_secret, plan, renewal, server_file, takeover
 from kvorum.install.changes import Changes, Locking
 from kvorum.install.configure import Request
 from kvorum.install.execute import execute
@@ -226,7 +226,8 @@ def _stored_value(role: Role, name: str, value: str) -> str:
     is_path = name in (*role.inputs, "data-dir", "wal-dir")
     if not value:
         is_protected = is_path or name in ("address", "join", "endpoints", "to") or is_security_setting(name)
-        if is_protected and name != "audit-log-path":  # An unset shell variable must not remove a protection.
+        is_removable = name == "audit-log-path" or (role == MEMBER and name in peer_secret.STEP_FLAGS)
+        if is_protected and not is_removable:  # An unset shell variable must not remove a protection.
             raise BadFlag(f"--{name} is empty; to remove this setting, edit {role.settings_file}")
         return value
     if name in ("data-dir", "wal-dir") and _REMOTE_PATH.fullmatch(value):

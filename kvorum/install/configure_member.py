@@ -42,6 +42,7 @@ def configure(changes: Changes, request: Request, unit: Unit, record: Record) ->
     given = request.given
     data = _settings_file(changes, request.release)
     old = member_file.read(data)
+    peer_secret.check_removals(given, old)
     before = _config_before(data, given)
     is_first = not (_was_installed(machine, record, old) or has_data(machine, before))
     values = with_defaults(MEMBER, unit, old, given, machine.memory_bytes, is_first=is_first)

@@ -13,6 +13,7 @@ from kvorum.base.net.cluster_secret import BadSecret, member_files
 from kvorum.base.protocol.admission import Admission
 from kvorum.install import member_file
 from kvorum.install.interfaces import Etcd, EtcdPeer, Machine, Values
+from kvorum.install.layout import MEMBER
 from kvorum.node.config import Config
 from kvorum.node.flags.join import PEER_FILE_FLAGS
 from kvorum.node.join.trust import admission_with_auth
@@ -21,6 +22,8 @@ from kvorum.node.secret_certificates import hosts_of, peer_common_name, read_pre
 
 FLAG: Final = "peer-secret"
 VALIDITY_S: Final = 3 * 86400
+STEP_FLAGS: Final = (FLAG, *(name for name in PEER_FILE_FLAGS if name.endswith("-file")))
+"""An empty value may remove these, as far as `check_removals` allows."""
 
 _ETCD_PEER_FLAGS: Final = (*PEER_FILE_FLAGS, "peer-crl-file", "peer-cert-allowed-cn", "peer-cert-allowed-hostname")
 
@@ -46,6 +49,19 @@ def temporary_files(config: Config) -> Iterator[Config]:
             Path(pair).write_text(issued["peer.pem"])
             files = replace(files, cert_file=pair, key_file=pair, client_cert_file=pair, client_key_file=pair)
         yield replace(config, peer_tls=files, join=replace(config.join, peer_secret=None))
+
+
+def check_removals(given: Values, old: Values) -> None:
+    """Raises CommandFailed if an empty value removes a peer file or the secret, unless the other takes its place.
+
+    Otherwise an unset shell variable could remove the protection of the peer port.
+    """
+    remaining = {name for name, value in {**old, **given}.items() if value}
+    has_own_files = {"peer-cert-file", "peer-trusted-ca-file"} <= remaining
+    for name in STEP_FLAGS:
+        is_replaced = (has_own_files and bool(old)) if name == FLAG else FLAG in remaining
+        if given.get(name) == "" and not is_replaced:
+            raise CommandFailed(f"--{name} is empty; to remove this setting, edit {MEMBER.settings_file}")
 
 
 def check_stage(machine: Machine, running: Config, config: Config) -> None:

@@ -109,9 +109,10 @@ def _with_peer_files(flags: Flags, directory: str) -> Flags:
     has_previous_ca = bool(flags.get("peer-trusted-ca-file"))
     result = {**flags, "peer-trusted-ca-file": f"{directory}/peer-ca.pem", "peer-client-cert-auth": True}
     own_files = [name for name in PEER_FILE_FLAGS if flags.get(name) and name != "peer-trusted-ca-file"]
-    if own_files and not (has_previous_ca and flags.get("peer-cert-file")):
+    missing = [f"--{name}" for name in ("peer-cert-file", "peer-trusted-ca-file") if not flags.get(name)]
+    if own_files and missing:
         raise CheckFailed(
-            f"beside --peer-secret, --{own_files[0]} requires --peer-cert-file and --peer-trusted-ca-file; "
+            f"beside --peer-secret, --{own_files[0]} requires {' and '.join(missing)}; "
             "remove the certificates and keys first, and the CA file last"
         )
     if not own_files:

@@ -9,6 +9,7 @@ import pytest
 from kvorum.base.cli.commands import CommandFailed
 from kvorum.base.net import cluster_secret
 from kvorum.install import member_file, own_files, peer_secret
+from kvorum.install.command import read_flags
 from kvorum.install.interfaces import Peers
 from kvorum.install.layout import MEMBER, PEER_SECRET
 from kvorum.node import tls
@@ -18,11 +19,10 @@ from tests.kvorum.install.machine import NOW_S, SECRET, FakeMachine, restarts
 ADDRESSES = {"address": "10.0.0.10", "join": "10.0.0.10,10.0.0.11,10.0.0.12"}
 FILES = {"cert-file": "/root/m.pem", "key-file": "/root/m.key", "trusted-ca-file": "/root/ca.pem"}
 PEER_FILES = {f"peer-{name}": path for name, path in FILES.items()}
-STEPS = (
-    {"peer-secret": "/root/cluster.pem"},
-    {"peer-cert-file": "", "peer-key-file": ""},
-    {"peer-trusted-ca-file": ""},
-)
+STEPS = [
+    read_flags(MEMBER, line.split())
+    for line in ("--peer-secret=/root/cluster.pem", "--peer-cert-file= --peer-key-file=", "--peer-trusted-ca-file=")
+]
 REJECTED = Peers(has_data=True, errors=[f"https://10.0.0.11:2380: unknown CA {CERTIFICATE_HINT}"])
 
 
@@ -45,6 +45,44 @@ def test_each_step_restarts_the_member_under_the_lock_and_leaves_only_the_secret
     assert {name: value for name, value in settings.items() if name.startswith("peer-")} == {"peer-secret": PEER_SECRET}
     assert machine.text(PEER_SECRET) == SECRET.encode() and not machine.unlocked_stops
     assert "peer-" not in machine.text(own_files.SOURCES)
+
+
+def test_steps_can_be_repeated_and_undone_in_reverse_order(machine):
+    before = machine.settings(MEMBER)
+    for step in STEPS:
+        machine.install(MEMBER, step)
+        assert not restarts(machine.install(MEMBER, step))
+    for step in reversed(STEPS):
+        words = [f"--{name}={PEER_FILES.get(name, '')}" for name in step]
+        assert restarts(machine.install(MEMBER, read_flags(MEMBER, words)))
+    assert machine.settings(MEMBER) == before
+
+
+@pytest.mark.parametrize(
+    ("steps_done", "words"),
+    [
+        *((0, f"--peer-{name}-file=") for name in ("cert", "key", "trusted-ca", "client-cert", "client-key")),
+        (1, "--peer-secret= --peer-trusted-ca-file="),
+        (2, "--peer-secret="),
+        (3, "--peer-secret="),
+    ],
+)
+def test_empty_value_cannot_remove_the_protection_of_the_peer_port(machine, steps_done, words):
+    for step in STEPS[:steps_done]:
+        machine.install(MEMBER, step)
+    with pytest.raises(CommandFailed, match="is empty; to remove this setting"):
+        machine.install(MEMBER, read_flags(MEMBER, words.split()))
+
+
+def test_first_installation_rejects_an_empty_secret():
+    with pytest.raises(CommandFailed, match="--peer-secret is empty"):
+        FakeMachine().install(MEMBER, ADDRESSES | FILES | PEER_FILES | {"peer-secret": ""})
+
+
+def test_skipped_step_names_the_missing_flag(machine):
+    machine.install(MEMBER, STEPS[0])
+    with pytest.raises(CommandFailed, match="--peer-cert-file requires --peer-trusted-ca-file; remove"):
+        machine.install(MEMBER, STEPS[2])
 
 
 def test_rotation_restarts_nothing(machine):
