@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from kvorum.server.status.facts import Facts
+from kvorum.server.status.facts import Alarm, Facts
 from kvorum.server.status.replacement import MIN_VOTERS, Replacement
 
 RESOLVE_PROBLEMS: Final = "Resolve the problems that the status lists."
@@ -66,12 +66,17 @@ def can_lose_member(members: Sequence[Facts], healthy_voters: int, needed: Seque
     return Answer(Verdict.NO, reason, RESOLVE_PROBLEMS, has_finding=True)
 
 
-def can_replace_disk(members: Sequence[Facts], replacement: Replacement, *, has_leader: bool) -> Answer:
+def can_replace_disk(
+    members: Sequence[Facts], replacement: Replacement, alarms: Collection[Alarm], *, has_leader: bool
+) -> Answer:
     if _count_voters(members) < MIN_VOTERS:  # `can_lose_member` has the notice.
         reason = f"with fewer than {MIN_VOTERS} voters, a lost disk needs a recovery or a restore"
         return Answer(Verdict.NO, reason, _growth_step(members), has_finding=True)
     if not has_leader:
         return Answer(Verdict.NO, "a replacement needs a leader", RESOLVE_PROBLEMS, has_finding=True)
+    if any(alarm.type == "CORRUPT" for alarm in alarms):
+        reason = "during a CORRUPT alarm, the data that a new member would copy may be at fault"
+        return Answer(Verdict.NO, reason, RESOLVE_PROBLEMS, has_finding=True)
     match replacement.mode:
         case "automatic":
             return Answer(Verdict.YES, "a member with an empty disk rejoins by itself")

@@ -224,7 +224,7 @@ class Cluster:
         return {
             readiness.LOSE_MEMBER: readiness.can_lose_member(self._members, len(self._healthy_voters), needed),
             readiness.REPLACE_DISK: readiness.can_replace_disk(
-                self._members, self._replacement, has_leader=self._has_leader
+                self._members, self._replacement, self._newest.alarms, has_leader=self._has_leader
             ),
             readiness.RESTORE: restore,
         }

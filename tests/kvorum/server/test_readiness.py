@@ -8,6 +8,7 @@ from kvorum.base.protocol.admission import Admission
 from kvorum.ctl.subcommands.cluster.status import format_summary
 from kvorum.node.apply.reads.backup_age import BackupAge
 from kvorum.pb.operator_pb2 import BackupVerification, ReportBackupRequest
+from kvorum.server.status.facts import Alarm
 from kvorum.server.status.summary import Cluster
 from tests.status import NOW, members
 
@@ -49,6 +50,8 @@ def text_of(summary):
         pytest.param({"names": "abcd", "d": LEARNER | DOWN}, "yes yes", [], id="stopped learner"),
         pytest.param({"c": DOWN}, "no yes", [], id="one of three down"),
         pytest.param({"c": {"needs_repair": True}}, "no yes", [], id="witness"),
+        pytest.param({"every": {"alarms": {Alarm("c", "CORRUPT")}}}, "no no", [], id="CORRUPT alarm"),
+        pytest.param({"every": {"alarms": {Alarm("c", "NOSPACE")}}}, "yes yes", [], id="NOSPACE alarm"),
         pytest.param({"names": "abcde", "c": {"needs_repair": True}}, "yes yes", [], id="witness among five"),
         pytest.param({"b": {"disconnected": {"c"}}, "c": {"disconnected": {"b"}}}, "no yes", [], id="only link"),
         pytest.param({"a": {"has_leader": False}, "b": DOWN, "c": DOWN}, "no no", [], id="no quorum"),
