@@ -36,7 +36,10 @@ def upstream_context(tls: UpstreamTls, alpn: tuple[str, ...] = ("h2",)) -> ssl.S
     if tls.cert_file:
         name = common_name(tls.cert_file)
         if name:
-            raise UnusableFile(f"cert has non empty Common Name ({name}): {tls.cert_file}")
+            raise UnusableFile(
+                f"cert has non empty Common Name ({name}): {tls.cert_file}; members would take every client for that "
+                "user, so issue the proxy's certificate without a common name"
+            )
         context.own_certificate = _read_leaf(tls.cert_file)
     return context
 

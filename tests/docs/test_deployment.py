@@ -41,7 +41,7 @@ PROGRAMS = {
 }
 AWAITS_A_SERVER = ("put greeting", "backup verify", "cluster status")
 """A reader reaches these commands only after the servers before them have started."""
-BEFORE_AUTH_ENABLE = "Warning: cluster: users and roles have no effect until `kvorumctl auth enable`"
+BEFORE_AUTH_ENABLE = "Warning: cluster: users and roles have no effect until"
 
 
 def blocks(text, language):

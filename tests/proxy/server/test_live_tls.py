@@ -143,7 +143,7 @@ def test_member_with_untrusted_ca_is_rejected_unless_verify_is_skipped(
 def test_upstream_certificate_with_common_name_fails_startup(folder: Path, ca: Authority, member: Server) -> None:
     files = ca.certificate("root")
     with (
-        pytest.raises(RuntimeError, match="cert has non empty Common Name \\(root\\)"),
+        pytest.raises(RuntimeError, match=r"cert has non empty Common Name \(root\).* without a common name"),
         running_tls_proxy(folder, "named", member.address, upstream_flags(ca, files)),
     ):
         raise AssertionError("it started")

@@ -9,6 +9,7 @@ from kvorum.base.quoting import quoted
 from kvorum.ctl.admin.accounts import ROOT, Scope, User, union
 from kvorum.ctl.subcommands.declarative.deletion_plan import DeletionPlanner
 from kvorum.ctl.subcommands.declarative.model import (
+    DEFAULT_KEYSPACE,
     AddRole,
     AddUser,
     Change,
@@ -70,8 +71,7 @@ class AccessPlanner:
             self._plan.skipped += dict.fromkeys(Note(change.kind, change.name, text) for change in self._changes)
             return
         if not self._state.auth_enabled:
-            text = "users and roles have no effect until `kvorumctl auth enable`"
-            self._plan.warnings.append(Note("cluster", "", text))
+            self._plan.warnings.append(Note("cluster", "", _auth_disabled_text(self._state.keyspace_name)))
         self._plan.changes += self._changes
         self._plan.problems += [(self._users_line, text) for text in self._deletions.problems]
         for stage, step in self._steps:
@@ -201,3 +201,10 @@ class AccessPlanner:
 
 def _owner_text(name: str) -> str:
     return "the user root" if name == ROOT else "the caller"
+
+
+def _auth_disabled_text(keyspace: str | None) -> str:
+    """A tenant's file gets no command to paste, because the plain one would change the default keyspace."""
+    if keyspace in (None, DEFAULT_KEYSPACE):
+        return "users and roles have no effect until `kvorumctl auth enable`"
+    return f'users and roles have no effect until you run `auth enable` in the keyspace "{keyspace}"'

@@ -61,9 +61,10 @@ def create(invocation: Invocation) -> None:
                 output.write(text.encode())
         except FileExistsError:
             raise CommandFailed(f"{path} already exists, and a secret is never overwritten") from None
-    print(f"Created {path}. Copy it to each member, for --cluster-secret, and give it to no client.")
+    print(f"Created {path}. Copy it to each member, and give it to no client.")
     print(f"Next: kvorum install member --address ADDRESS --join ADDRESSES --cluster-secret {shlex.quote(file)}")
     print(f"Without the installer: kvorumctl secret issue {shlex.quote(file)} root --out root/")
+    print(f"If clients keep your own CA, use this instead: kvorum install member --peer-secret {shlex.quote(file)}")
 
 
 def issue(invocation: Invocation) -> None:

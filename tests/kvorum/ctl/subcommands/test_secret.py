@@ -138,3 +138,9 @@ def test_rotation_prints_each_stage_and_keeps_the_files_link_and_mode(capsys: py
         assert (ClusterSecret.parse(SECRET.read_bytes()).versions, mode(SECRET)) == (versions, 0o640)
         assert secret("issue cluster.pem root --out root") == 0
         assert Path("root/ca.pem").read_text().count("BEGIN CERTIFICATE") == len(versions)
+
+
+def test_creation_names_both_uses_of_a_secret(capsys: pytest.CaptureFixture[str]) -> None:
+    assert secret("create peers.pem") == 0
+    output = capsys.readouterr().out
+    assert "--cluster-secret peers.pem" in output and "--peer-secret peers.pem" in output

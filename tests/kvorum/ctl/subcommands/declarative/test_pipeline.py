@@ -177,6 +177,14 @@ def test_complete_file_revokes_omitted_roles_but_not_those_of_root():
     assert steps_of(planned) == [model.RevokeRole("ann", "app")]
 
 
+@pytest.mark.parametrize(
+    ("place", "step"), [("shop", '`auth enable` in the keyspace "shop"'), ("proxy", "`kvorumctl auth enable`")]
+)
+def test_advice_to_enable_authentication_is_for_the_files_keyspace(place, step):
+    (warning,) = plan("roles: {app: []}", PLACES[place]._replace(auth_enabled=False)).warnings
+    assert warning.text.endswith(step)
+
+
 def test_only_users_with_a_random_password_are_named_with_their_command():
     planned = plan("users: {ann: , 'a b': , -x: , bob: {no-password: true}, 'c*': {pattern: true}}")
     assert [note.text.split("`")[1] for note in password_notes(planned, "shop")] == [
