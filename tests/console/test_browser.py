@@ -386,7 +386,7 @@ def test_leases_page_shows_lock_holder_and_waiters(page, api):
     row = page.get_by_role("row").filter(has_text="holder")
     row.wait_for()
     waiting = row.get_by_role("cell").last
-    assert waiting.inner_text().splitlines() == ["1", f"{lease:x} next"]
+    assert waiting.inner_text().splitlines() == ["1", f"{lease:016x} next"]
 
 
 @pytest.mark.full

@@ -1,9 +1,13 @@
 """An operator's urgent jobs in a real Chromium: check a rollout, find a key, and get back its value."""
 
+import json
+
 import pytest
 
 from kvorum.client.recipes.rollout import Report, Versions, digest_of, encode_report, report_key
-from tests.console.actions import click, see
+from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseLeasesRequest
+from tests.calls import Api
+from tests.console.actions import click, put_many, see
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.servers import start_in_process
 
@@ -48,3 +52,128 @@ def test_rollout_shows_an_error_as_text_and_follows_the_agents(page, db):
     page.get_by_label("Expected agents").fill("3")
     click(page, "Show")
     see(page, "2 have not reported")
+
+
+def test_deleted_value_is_found_seen_whole_copied_and_restored(page, db):
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    fields = {f"field{number}": number for number in range(30)}
+    first = json.dumps(fields, indent=1)
+    last = json.dumps(fields | {"field15": "changed"}, indent=1)
+    for value in (first, last):
+        db.put("app/Settings.json", value)
+    db.put("app/other", "v")
+    db.delete("app/Settings.json")
+    db.delete("app/other")
+    page.goto("#/keys")
+    page.get_by_label("Name contains").fill("settings")
+    click(page, "Show")
+    see(page, "deleted at revision")
+    assert page.locator(".deleted-keys a").all_inner_texts() == ["app/Settings.json"]
+    page.locator(".deleted-keys a").click()
+    version = page.locator(".versions li").filter(has_text="version 2")
+    version.get_by_role("button", name="Whole value").click()
+    assert version.locator("pre").text_content() == last
+    version.get_by_role("button", name="Copy").click()
+    see(page, "Copied.")
+    assert page.evaluate("navigator.clipboard.readText()") == last
+    version.get_by_role("button", name="Restore").click()
+    page.get_by_role("dialog").get_by_role("button", name="Restore").click()
+    see(page, "1 of 1 keys match")
+    assert db.get("app/Settings.json").text == last
+
+
+def test_restore_keeps_the_lease_and_overwrites_no_change_that_it_has_not_shown(page, db):
+    def begin_restore():
+        page.locator(".versions li").filter(has_text="version 1").get_by_role("button", name="Restore").click()
+        see(page, "It keeps its current lease")
+        return page.get_by_role("dialog").get_by_role("button", name="Restore")
+
+    with db.lease(ttl=600) as lease:
+        db.put("k", b"\xff\x00")
+        db.put("k", "bad", lease=lease)
+        page.goto("#/keys?key=k&history=1")
+        confirm = begin_restore()
+        db.put("k", "meanwhile", lease=lease)
+        confirm.click()
+        see(page, "Nothing was restored")
+        assert db.get("k").text == "meanwhile"
+        begin_restore().click()
+        see(page, "Restored at revision")
+        assert (db.get("k").value, db.get("k").lease) == (b"\xff\x00", lease.id)
+
+
+def test_tree_names_whole_keys_and_back_keeps_the_loaded_pages(page, member, db):
+    with Api(member.address) as api:
+        put_many(api, [b"fleet/node-%03d" % number for number in range(150)] + [b"fleet/node-000 "])
+    page.goto("#/keys?in=fleet/node-")
+    click(page, "More")
+    page.get_by_role("link", name="node-149", exact=True).wait_for()
+    page.get_by_role("link", name="Leases").click()
+    see(page, "No active locks")
+    page.go_back()
+    page.get_by_role("link", name="node-149", exact=True).wait_for()
+    assert page.locator(".keys a").all_inner_texts()[:2] == ["node-000", "node-000\\x20"]
+
+
+def test_lease_is_found_by_its_printed_id_and_its_lock_waits_for_a_plain_key(page, member, db):
+    with Api(member.address) as api:
+        api(LeaseGrantRequest(ID=0xABC, TTL=600))
+    db.put("app/config", "v")
+    db.put("app/abc", "", lease=0xABC)
+    page.goto("#/leases")
+    see(page, "No holder. It waits for the older key app/config")
+    page.get_by_label("Lease ID").fill("0000000000000abc")
+    click(page, "Find")
+    page.locator("tr.chosen").get_by_text("0000000000000abc").wait_for()
+    page.get_by_label("Lease ID").fill("abd")
+    click(page, "Find")
+    see(page, "The lease 0000000000000abd does not exist")
+
+
+def test_live_resumes_after_a_visit_to_a_key_and_keeps_its_form_for_a_bad_prefix(page, db):
+    with page.expect_response("**/v3/watch"):
+        page.goto("#/live")
+    db.put("first", "v")
+    page.get_by_role("link", name="first").click()
+    page.get_by_role("heading", name="first").wait_for()
+    db.put("second", "v")
+    page.go_back()
+    page.locator(".events").get_by_role("link", name="second").wait_for()
+    assert page.locator(".events a").all_inner_texts() == ["second", "first"]
+    assert page.locator(".when").first.inner_text().startswith("received ")
+    page.get_by_label("Prefix").fill("a\\q")
+    click(page, "Watch")
+    see(page, "is not a valid escape")
+    assert page.get_by_label("Prefix").input_value() == "a\\q"
+
+
+def test_keys_recover_from_an_outage_and_a_save_whose_response_is_lost_can_be_repeated(page, db):
+    def lose_response(route):
+        route.fetch()
+        route.abort()
+
+    db.put("k", "old")
+    page.route("**/kv/range", lambda route: route.abort())
+    page.goto("#/keys?key=k")
+    see(page, "The server is not responding")
+    page.unroute("**/kv/range")
+    click(page, "Edit")
+    page.get_by_label("New value").fill("new")
+    page.route("**/kv/txn", lose_response, times=1)
+    click(page, "Save")
+    see(page, "The server is not responding")
+    click(page, "Save")
+    see(page, "The key already has this value")
+    assert (db.get("k").text, db.get("k").version) == ("new", 2)
+
+
+def test_rejected_new_key_leaves_no_lease(page, member):
+    page.route("**/kv/txn", lambda route: route.fulfill(status=403, json={"code": 7, "message": "permission denied"}))
+    page.goto("#/keys")
+    click(page, "New key")
+    page.get_by_label("Key", exact=True).fill("k")
+    page.get_by_label("TTL").fill("600")
+    click(page, "Create")
+    see(page, "permission denied")
+    with Api(member.address) as api:
+        assert not api(LeaseLeasesRequest()).leases

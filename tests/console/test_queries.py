@@ -23,7 +23,7 @@ TENANTS = "tenants: [{name: a, namespace: a/, authorities: [127.0.0.1]}]"
 ROUTES = ["member", "keyspace", "proxy", "prefix tenant", "keyspace tenant", "command"]
 
 
-def get(console, name, root="/console/api", headers=None, **parameters):
+def get(console, name, /, root="/console/api", headers=None, **parameters):
     encoded = {key: b64encode(value) if isinstance(value, bytes) else value for key, value in parameters.items()}
     return console.json(f"{root}/query/{name}?{urlencode(encoded)}", **(headers or {}))
 
@@ -73,6 +73,17 @@ def test_rollout_names_failed_and_pending_agents_also_among_large_reports(route)
     status = query("rollout", prefix=b"/config/", expect=7)["status"]
     assert status["headline"] == "4 of 7 agents are current; 1 is behind; 1 failed; 1 has not reported"
     assert status["pending"][0] == {"agent": "broken", "state": "failed", "error": "unknown directive"}
+
+
+def test_search_ignores_case_and_a_lock_waits_for_a_plain_key(route):
+    db, query = route
+    db.put("app/Config", "v")
+    with db.lease(ttl=600) as lease:
+        db.put(f"app/{lease.id:x}", "", lease=lease)
+        lock = query("lock", name=b"app")
+    found = query("keys", start=b"app/", end=b"\0", part=b"cONF")
+    assert found["keys"] == [lock["blocker"]["key"]] == [b64encode(b"app/Config").decode()]
+    assert (lock["holder"], lock["waiting"], lock["waiters"][0]["lease"]) == (None, 1, str(lease.id))
 
 
 def test_query_needs_the_callers_permission_and_valid_parameters():

@@ -71,10 +71,10 @@ def test_revoking_a_lease_shows_the_next_holder(page, api):
     for lease in (first, second):
         api(rpc.PutRequest(key=b"turn/%x" % lease, lease=lease))
     page.goto("#/leases")
-    page.get_by_role("link", name=f"{first:x}", exact=True).wait_for()
+    page.get_by_role("link", name=f"{first:016x}", exact=True).wait_for()
     page.get_by_role("row").filter(has_text=f"turn/{first:x}").get_by_role("button", name="Revoke").click()
     page.get_by_role("dialog").get_by_role("button", name="Revoke").click()
-    page.get_by_role("link", name=f"{first:x}", exact=True).wait_for(state="detached")
+    page.get_by_role("link", name=f"{first:016x}", exact=True).wait_for(state="detached")
     api(rpc.LeaseRevokeRequest(ID=second))
     see(page, "No active locks or elections.")
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from base64 import b64decode
 from collections.abc import Awaitable, Callable
+from importlib import import_module
 from typing import Any, Final
 
 from kvorum.base import compact_json
@@ -18,6 +19,7 @@ from kvorum.base.wire.exchange import JSON, Request
 from kvorum.base.wire.routes import UnaryRoute
 from kvorum.errors import ApiError, Code
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS
+from kvorum.server.console.key_search import find_keys
 from kvorum.server.console.reader import Reader
 from kvorum.server.json_api.call import head_of, respond_with_error
 from kvorum.server.json_api.gateway import JsonGateway
@@ -47,13 +49,34 @@ def _number(request: Request, name: str) -> int:
     return int(text)
 
 
+async def _import(name: str) -> None:
+    """Loads a query that needs parts of the client. Those would cost every server memory, and stall its event loop."""
+    await asyncio.to_thread(import_module, f"{__package__}.{name}")
+
+
 async def _rollout(reader: Reader, request: Request) -> dict[str, Any]:
-    from kvorum.server.console.rollouts import read_rollout  # It imports the client, which costs a server memory.
+    await _import("rollouts")
+    from kvorum.server.console.rollouts import read_rollout
 
     return await read_rollout(reader, _key(request, "prefix"), _number(request, "expect"))
 
 
-_QUERIES: Final[dict[str, Callable[[Reader, Request], Awaitable[Any]]]] = {"rollout": _rollout}
+async def _lock(reader: Reader, request: Request) -> dict[str, Any]:
+    await _import("locks")
+    from kvorum.server.console.locks import read_lock
+
+    return await read_lock(reader, _key(request, "name"))
+
+
+async def _keys(reader: Reader, request: Request) -> dict[str, Any]:
+    return await find_keys(reader, _key(request, "start"), _key(request, "end"), _key(request, "part"))
+
+
+_QUERIES: Final[dict[str, Callable[[Reader, Request], Awaitable[Any]]]] = {
+    "rollout": _rollout,
+    "lock": _lock,
+    "keys": _keys,
+}
 
 
 class Queries:

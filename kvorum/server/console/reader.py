@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 from typing import Any, Final
 
 from kvorum.base.tenancy.limit_errors import names_rate_limit
@@ -11,6 +11,7 @@ from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError, Code, Status
+from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
 
 PAGE_KEYS: Final = 250
@@ -34,11 +35,14 @@ class Reader:
         self._peer = peer
         self.revision = 0
 
-    async def pages(self, key: bytes, end: bytes, *, keys_only: bool = False) -> AsyncIterator[RangeResponse]:
-        """Yields the range from `key` to `end` in key order."""
+    async def items(
+        self, key: bytes, end: bytes, *, keys_only: bool = False, page_keys: int = PAGE_KEYS
+    ) -> AsyncGenerator[KeyValue]:
+        """Yields the range from `key` to `end` in key order. The event loop runs between its pages."""
         while True:
-            page = await self.read(RangeRequest(key=key or b"\0", range_end=end, limit=PAGE_KEYS, keys_only=keys_only))
-            yield page
+            page = await self.read(RangeRequest(key=key or b"\0", range_end=end, limit=page_keys, keys_only=keys_only))
+            for item in page.kvs:
+                yield item
             if not page.more:
                 return
             key = page.kvs[-1].key + b"\0"

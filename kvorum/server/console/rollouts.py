@@ -46,23 +46,21 @@ async def read_rollout(reader: Reader, prefix: bytes, expected: int) -> dict[str
 
 async def _read_digest(reader: Reader, prefix: bytes) -> str:
     digest = Digest()
-    async for page in reader.pages(prefix, end_of_prefix(prefix), keys_only=True):
-        for item in page.kvs:
-            digest.add(item.key, item.mod_revision)
+    async for item in reader.items(prefix, end_of_prefix(prefix), keys_only=True):
+        digest.add(item.key, item.mod_revision)
     return digest.text()
 
 
 async def _read_reports(reader: Reader) -> AsyncIterator[tuple[bytes, Report]]:
     step_bytes = 0
-    async for page in reader.pages(AGENTS, end_of_prefix(AGENTS)):
-        for item in page.kvs:
-            if not is_report_key(item.key):
-                continue
-            value = item.value
-            step_bytes += len(value)
-            if step_bytes > STEP_BYTES:
-                step_bytes = 0
-                await asyncio.sleep(0)
-            report = await asyncio.to_thread(decode_report, value) if len(value) > STEP_BYTES else decode_report(value)
-            if report is not None:
-                yield item.key, report
+    async for item in reader.items(AGENTS, end_of_prefix(AGENTS)):
+        if not is_report_key(item.key):
+            continue
+        value = item.value
+        step_bytes += len(value)
+        if step_bytes > STEP_BYTES:
+            step_bytes = 0
+            await asyncio.sleep(0)
+        report = await asyncio.to_thread(decode_report, value) if len(value) > STEP_BYTES else decode_report(value)
+        if report is not None:
+            yield item.key, report

@@ -5,6 +5,9 @@ import { after, fromBase64, toBase64 } from "/console/bytes.js";
 const OPERATOR_TOKEN = "kvorum-token";
 const SECRET = "kvorum-console-secret";
 const MOST_TRIES = 6;
+const WRITE_TIMEOUT_MS = 60_000;
+const DEADLINE_EXCEEDED = 4;
+const UNAVAILABLE = 14;
 const NEEDS_LOGIN = /user name is empty|invalid auth token|revision (of auth store|in header) is old|operator's valid token|no namespace is served/;
 // All of a tenant's limits have one gRPC code, so only the text from kvorum/base/tenancy/limit_errors.py names this one.
 const OVER_REQUEST_RATE = /over its limit: requests_per_second/;
@@ -17,6 +20,9 @@ export class ApiError extends Error {
     this.code = code;
   }
 }
+
+/** Whether the server or the cluster has failed to respond. A write may then have been applied. */
+export const isOutage = (error) => error.code === UNAVAILABLE || error.code === DEADLINE_EXCEEDED;
 
 /** Set by the app. Called when the server requires a login, with the reason why the previous one is invalid. */
 export const on = { login: () => {} };
@@ -164,8 +170,8 @@ async function ask(path, options, isInKeyspace = !!keyspace) {
     try {
       reply = await fetch(path, { headers, ...options });
     } catch (error) {
-      if (error.name === "AbortError") throw error;
-      throw new ApiError(14, local ? "kvorumctl console is not responding. Start it again, and open the URL that it prints." : "The server is not responding.");
+      if (error.name === "AbortError" || error.name === "TimeoutError") throw error;
+      throw new ApiError(14, local ? "kvorumctl console is not responding. Start it again with the same --port, and paste the URL that it prints into this tab, which keeps your unsaved text." : "The server is not responding.");
     }
     if (reply.ok) return reply;
     const error = await refused(reply, token);
@@ -278,19 +284,22 @@ export async function removeRange(key, end, revision) {
 }
 
 async function guarded(key, modified, operation) {
-  const reply = await call("kv/txn", {
-    compare: [{ key: toBase64(key), target: "MOD", result: "EQUAL", mod_revision: modified }],
-    success: [operation],
-  });
-  return { done: !!reply.succeeded, revision: Number(reply.header.revision) };
+  const request = { compare: [{ key: toBase64(key), target: "MOD", result: "EQUAL", mod_revision: modified }], success: [operation] };
+  try {
+    const reply = await call("kv/txn", request, AbortSignal.timeout(WRITE_TIMEOUT_MS));
+    return { done: !!reply.succeeded, revision: Number(reply.header.revision) };
+  } catch (error) {
+    if (error.name !== "TimeoutError") throw error;
+    throw new ApiError(DEADLINE_EXCEEDED, `The server has not responded for ${WRITE_TIMEOUT_MS / 1000} s. The write may have been applied, and it is safe to repeat.`);
+  }
 }
 
 /**
  * Watches a range. `next()` returns the next events, or null at the end. Not calling it applies backpressure,
  * so no event is lost.
  */
-export async function watch(key, end, start, signal) {
-  const create = { key: toBase64(key || "\0"), prev_kv: true, ...(start && { start_revision: start }) };
+export async function watch(key, end, start, signal, options = { prev_kv: true }) {
+  const create = { key: toBase64(key || "\0"), ...options, ...(start && { start_revision: start }) };
   if (end) create.range_end = toBase64(end);
   const token = sessionStorage.getItem(tokenKey());
   const reply = await send("watch", { create_request: create }, signal);

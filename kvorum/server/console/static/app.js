@@ -4,6 +4,7 @@ import * as api from "/console/api.js";
 import { button, closeDialogs, fill, h } from "/console/dom.js";
 import { explained } from "/console/rights.js";
 
+const RETRY_MS = 3000;
 const KEYS = [
   ["keys", "Keys"],
   ["live", "Live"],
@@ -47,7 +48,7 @@ async function loadSession(signal) {
 /** Ties the browser's history entry to the cluster and keyspace. Returns false if it belongs to others. */
 function claimUrl() {
   const { scope = api.local.scope } = history.state ?? {};
-  history.replaceState(scope === api.local.scope ? { scope } : null, "");
+  history.replaceState(scope === api.local.scope ? { ...history.state, scope } : null, "");
   return scope === api.local.scope;
 }
 
@@ -78,8 +79,8 @@ async function loadPage(name) {
 async function route() {
   if (api.takeSecret()) pages = null;
   const [name = "", query = ""] = location.hash.replace(/^#\/?/, "").split("?");
-  const signal = leaveView();
   if (api.keyspace && CLUSTER_PAGES.includes(name)) return location.replace(api.leaveKeyspace(location.hash));
+  const signal = leaveView();
   try {
     if (!pages) await loadSession(signal);
     if (api.local && !claimUrl()) return location.replace(location.pathname);
@@ -95,7 +96,7 @@ async function route() {
   const offered = api.keyspace ? IN_KEYSPACE : pages;
   const page = offered.find(([one]) => one === name) ?? offered[0];
   showScope();
-  document.title = `${page[1]} · kvorum`;
+  document.title = [page[1], api.keyspace || api.local?.keyspace, "kvorum"].filter(Boolean).join(" · ");
   const [wasInTabs, wasInMain] = [tabs, main].map((place) => place.contains(document.activeElement));
   fill(tabs, offered.map(([one, title]) => h("li", {}, h("a", { href: `#/${one}`, "aria-current": one === page[0] ? "page" : null }, title))));
   if (wasInTabs) tabs.querySelector("[aria-current]").focus();
@@ -109,6 +110,17 @@ async function route() {
   } catch (error) {
     if (signal.aborted) return;
     shown.append(await explained(error, page[0] === "live" ? "live" : "keys"));
+    if (api.isOutage(error)) await reopenAfterOutage(signal);
+  }
+}
+
+/** Opens the view again when the cluster responds, but does not close a dialog for that. */
+async function reopenAfterOutage(signal) {
+  for (;;) {
+    await api.pause(RETRY_MS, signal);
+    const hasResponded = await api.range("\0", "", { count_only: true }, signal).then(() => true, (error) => !api.isOutage(error));
+    if (signal.aborted) return;
+    if (hasResponded && !document.querySelector("dialog")) return void route();
   }
 }
 
@@ -161,6 +173,7 @@ function signIn(reason = "") {
 }
 
 api.on.login = api.local ? route : signIn;
+if (api.keyspace) document.querySelector(".brand").href = "#/keys";
 window.addEventListener("hashchange", route);
 // A document in the back/forward cache must not hold one of the browser's few connections with a watch.
 window.addEventListener("pagehide", leaveView);

@@ -1,7 +1,7 @@
 // Keys and values are binary strings (one character per byte), so they compare, slice and concatenate as in etcd.
 
 const strict = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
-const CONTROL = /[\u0000-\u001f\u007f-\u009f\u200b-\u200f\u2028-\u202e\u2060-\u2069\ufeff]/gu;
+const CONTROL = /[\u0000-\u001f\u007f-\u00a0\u2000-\u200f\u2028-\u202f\u205f-\u2069\u3000\ufeff]|^ | $/gu;
 
 export const fromBase64 = (text) => atob(text ?? "");
 export const toBase64 = (bytes) => btoa(bytes);
@@ -33,10 +33,10 @@ const hex = (character, digits) => character.charCodeAt(0).toString(16).padStart
 const byte = (character) => `\\x${hex(character, 2)}`;
 const unseen = (character) => (character < "\x80" ? byte(character) : `\\u${hex(character, 4)}`);
 
-/** Renders a key on one line, escaping invisible and bidirectional control characters. */
+/** Renders a key on one line, escaping invisible and bidirectional control characters, and a space at either end. */
 export function show(bytes) {
   const text = decode(bytes);
-  if (text === null) return bytes.replaceAll("\\", "\\\\").replace(/[^\x20-\x7e]/g, byte);
+  if (text === null) return bytes.replaceAll("\\", "\\\\").replace(/[^\x20-\x7e]|^ | $/g, byte);
   return text.replaceAll("\\", "\\\\").replace(CONTROL, unseen);
 }
 
@@ -71,6 +71,9 @@ export const size = (count) => {
   while (number >= 1024 && unit < units.length - 1) [number, unit] = [number / 1024, unit + 1];
   return `${unit && number < 100 ? number.toFixed(1) : Math.round(number)} ${units[unit]}`;
 };
+
+/** A lease's decimal ID as kvorumctl prints it. */
+export const leaseId = (id) => (BigInt(id) < 0n ? `-${(-BigInt(id)).toString(16).padStart(15, "0")}` : BigInt(id).toString(16).padStart(16, "0"));
 
 export const count = (number) => Number(number).toLocaleString("en").replaceAll(",", "\u202f");
 

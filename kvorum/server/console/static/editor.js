@@ -1,12 +1,13 @@
 // Edits a value. It overwrites only a change that it has shown, and keeps unsaved text as a draft.
 
 import * as api from "/console/api.js";
-import { decode } from "/console/bytes.js";
-import { differences } from "/console/diff.js";
+import { leaseId } from "/console/bytes.js";
 import { button, fill, h, say } from "/console/dom.js";
 import { draftOf } from "/console/drafts.js";
 import { ENCODINGS, isPlainText } from "/console/encodings.js";
-import { hex } from "/console/values.js";
+import { compared } from "/console/versions.js";
+
+const SLOW_MS = 2000;
 
 /** The draft is {kv, encoding, text, hasCrlf}, where `kv` is the version on which the edit began. */
 export const unsavedEdit = (key) => draftOf(`edit ${key}`);
@@ -37,14 +38,20 @@ export function editor(kv, onSaved, onCancel) {
     const value = typedValue();
     area.readOnly = true; // text that is typed during the call would not be saved
     const saving = seen ? api.update(kv.key, value, seen.modified) : api.create(kv.key, value);
-    const { done, revision } = await saving.finally(() => (area.readOnly = false));
-    if (done) {
+    const slow = h("p", { className: "alarm mild", role: "status" }, "Saving: the server has not responded yet …");
+    const timer = setTimeout(() => meanwhile.prepend(slow), SLOW_MS);
+    const { done, revision } = await saving.finally(() => {
+      clearTimeout(timer);
+      slow.remove();
+      area.readOnly = false;
+    });
+    const now = done ? null : await api.read(kv.key);
+    if (done || now?.value === value) { // an earlier attempt may have succeeded without a response
       unsaved.discard();
-      say(`Saved at revision ${revision}.`, "good");
+      say(done ? `Saved at revision ${revision}.` : `The key already has this value, since revision ${now.modified}.`, "good");
       await onSaved();
       return;
     }
-    const now = await api.read(kv.key);
     // The second click of a double click may hit the button of a conflict that the first one has only just shown.
     const overwrite = (event) => event.detail <= 1 && saveOver(now);
     fill(meanwhile, conflict(kv, now), h("p", { className: "toolbar" }, button(now ? "Overwrite" : "Re-create", overwrite, { className: "danger" })));
@@ -63,11 +70,9 @@ function conflict(edited, now) {
     const cause = edited.lease ? "this key was deleted, or its lease has ended. If you re-create it, it has no lease and never expires" : "another client deleted this key";
     return h("p", { className: "alarm" }, `Nothing was saved: ${cause}.`);
   }
-  const lease = now.lease ? `It now has the lease ${BigInt(now.lease).toString(16)}, which it keeps if you overwrite the value.` : "It no longer has a lease.";
-  const values = [edited.value, now.value];
-  const texts = values.map(decode);
+  const lease = now.lease ? `It now has the lease ${leaseId(now.lease)}, which it keeps if you overwrite the value.` : "It no longer has a lease.";
   return [
     h("p", { className: "alarm" }, `Nothing was saved: another client changed this key at revision ${now.modified}. Its changes are shown below.`, now.lease !== edited.lease && ` ${lease}`),
-    differences(...(texts.includes(null) ? values.map(hex) : texts)),
+    compared(edited.value, now.value),
   ];
 }

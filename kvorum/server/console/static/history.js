@@ -2,15 +2,15 @@
 
 import * as api from "/console/api.js";
 import { decode, size } from "/console/bytes.js";
-import { differences } from "/console/diff.js";
 import { button, doing, fill, h } from "/console/dom.js";
 import { hex } from "/console/values.js";
+import { compared, copyButton, restore, textOf } from "/console/versions.js";
 
 const PAGE = 20;
 const SILENCE_MS = 1500;
 const LAST_SILENCE_MS = 60_000;
 
-/** `newest` is the current version, or null if the key does not exist. */
+/** `newest` is the current version, or null if the key does not exist. After a restore, `place` gets the event "restored". */
 export async function showHistory(place, key, newest, signal) {
   const [progress, found] = [h("p", { role: "status" }), h("div", {})];
   fill(place, h("h3", {}, "History"), !newest && progress, found);
@@ -80,13 +80,21 @@ async function versionBefore(key, revision) {
 }
 
 function version(kv, before) {
-  const values = [before?.value ?? "", kv.value];
-  const texts = values.map(decode);
+  const body = h("div", {}, compared(before?.value ?? "", kv.value));
+  const text = decode(kv.value);
+  let isWhole = false;
+  const toggle = button("Whole value", () => {
+    isWhole = !isWhole;
+    fill(toggle, isWhole ? "Differences" : "Whole value");
+    fill(body, isWhole ? textOf(text ?? hex(kv.value), text === null) : compared(before?.value ?? "", kv.value));
+  });
+  const restoreThis = async () => (await restore(kv)) && body.dispatchEvent(new Event("restored", { bubbles: true }));
   return h(
     "li",
     {},
     h("p", {}, h("strong", {}, `Revision ${kv.modified}`), ` version ${kv.version}, ${size(kv.value.length)}`, kv.version === 1 && "; created"),
-    differences(...(texts.includes(null) ? values.map(hex) : texts)),
+    h("p", { className: "toolbar" }, toggle, copyButton(kv.value, () => text, { "aria-label": `Copy revision ${kv.modified}` }), button("Restore", restoreThis, { "aria-label": `Restore revision ${kv.modified}` })),
+    body,
   );
 }
 

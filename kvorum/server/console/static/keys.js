@@ -1,7 +1,8 @@
 // The Keys page: a tree split at "/", or a list. Keys are always loaded one page at a time.
 
 import * as api from "/console/api.js";
-import { after, count, read as unescape, show, size } from "/console/bytes.js";
+import { after, count, fromBase64, leaseId, read as unescape, show, size, toBase64 } from "/console/bytes.js";
+import { showDeleted } from "/console/deleted.js";
 import { ask, button, doing, fill, h, say } from "/console/dom.js";
 import { draftOf } from "/console/drafts.js";
 import { editor, unsavedEdit } from "/console/editor.js";
@@ -10,10 +11,10 @@ import { showHistory } from "/console/history.js";
 import { keepCurrent, oneAtATime } from "/console/refresh.js";
 import { boundToUrl, parameter, setParameter } from "/console/url.js";
 import { textIn, formatsOf } from "/console/values.js";
+import { copyButton, textOf } from "/console/versions.js";
 
 const PAGE = 100;
 const AT_ONCE = 200;
-const SHOWN_CHARACTERS = 200_000;
 const COUNTS_AT_ONCE = 3;
 const KEY_EVERY_MS = 2000;
 const LIST_EVERY_MS = 5000;
@@ -28,7 +29,8 @@ function folderOf(key) {
 export async function open(main, signal, parameters) {
   const prefix = unescape(parameters.get("in") ?? "");
   let chosen = parameters.has("key") ? unescape(parameters.get("key")) : null;
-  const view = parameters.get("view") === "list" ? "list" : "tree";
+  const part = unescape(parameters.get("has") ?? ""); // of the names that are searched for
+  const view = part || parameters.get("view") === "list" ? "list" : "tree";
   const to = parameters.has("to") ? unescape(parameters.get("to")) : null; // range end; "" means unbounded
   const end = to === null ? (prefix ? after(prefix) : "\0") : to || "\0";
   const which =
@@ -41,9 +43,12 @@ export async function open(main, signal, parameters) {
   const warning = h("div", {});
   const search = h("input", { type: "search", id: "search", value: show(prefix), placeholder: "/registry/", spellcheck: false, autocapitalize: "off" });
   const rangeEnd = h("input", { type: "search", id: "range-end", value: to === null ? "" : show(end), placeholder: "optional", spellcheck: false, autocapitalize: "off" });
+  const contains = h("input", { type: "search", id: "name-part", value: show(part), placeholder: "optional", spellcheck: false, autocapitalize: "off" });
+  const deleted = h("div", {});
   const go = (text) => {
     const from = unescape(text);
-    location.hash = rangeEnd.value ? `#/keys?${new URLSearchParams({ in: show(from), to: show(unescape(rangeEnd.value)), view: "list" })}` : place(from, view);
+    const narrowing = { ...(rangeEnd.value && { to: show(unescape(rangeEnd.value)) }), ...(contains.value && { has: show(unescape(contains.value)) }) };
+    location.hash = rangeEnd.value || contains.value ? `#/keys?${new URLSearchParams({ in: show(from), ...narrowing, view: "list" })}` : place(from, view);
   };
   main.append(
     h("h1", {}, "Keys"),
@@ -54,13 +59,15 @@ export async function open(main, signal, parameters) {
       search,
       h("label", { htmlFor: "range-end" }, "Range end"),
       rangeEnd,
+      h("label", { htmlFor: "name-part" }, "Name contains"),
+      contains,
       h("button", { type: "submit" }, "Show"),
       h("span", { className: "choice" }, h("a", { href: place(prefix), "aria-current": view === "tree" ? "true" : null }, "Tree"), h("a", { href: place(prefix, "list"), "aria-current": view === "list" ? "true" : null }, "List")),
       button("New key", () => create(prefix)),
-      prefix && button("Delete range", () => removeAll(prefix, end, which), { className: "danger" }),
+      prefix && !part && button("Delete range", () => removeAll(prefix, end, which), { className: "danger" }),
     ),
     crumbs(prefix, view),
-    h("div", { className: "columns" }, h("section", { "aria-label": "Keys" }, warning, total, list), details),
+    h("div", { className: "columns" }, h("section", { "aria-label": "Keys" }, warning, total, list, deleted), details),
   );
 
   let shown = new AbortController();
@@ -91,12 +98,14 @@ export async function open(main, signal, parameters) {
   const counts = new Map(); // folder -> the element with its number of keys
   let next = null;
   let listedAt = 0; // a revision
+  let loadedPages = history.state?.pages ?? 1; // Back returns to as many
+  let scanned = 0; // keys, in a search for `part`
   const inTurn = oneAtATime();
-  const readPage = (from) => (view === "tree" ? children(prefix, from, end, signal) : plainPage(from, end, signal));
+  const readPage = (from) => (part ? matchingPage(from, end, part, signal) : view === "tree" ? children(prefix, from, end, signal) : plainPage(from, end, signal));
 
-  const listParameters = { in: show(prefix), ...(to !== null && { to: show(to) }), ...(view === "list" && { view }) };
+  const listParameters = { in: show(prefix), ...(to !== null && { to: show(to) }), ...(part && { has: show(part) }), ...(view === "list" && { view }) };
   function line({ name: key, isFolder }) {
-    const name = h("bdi", {}, show(view === "tree" && key !== prefix ? key.slice(prefix.length) : key));
+    const name = h("bdi", {}, show(view === "tree" && key !== prefix ? key.slice(prefix.lastIndexOf("/") + 1) : key));
     if (isFolder) {
       if (!counts.has(key)) counts.set(key, h("small", {}));
       return h("li", {}, h("a", { href: place(key), className: "folder" }, name), counts.get(key));
@@ -113,22 +122,30 @@ export async function open(main, signal, parameters) {
     more.remove();
     list.append(...page.entries.map(line));
     if (next !== null) list.append(more);
-    else if (!entries.length) list.append(h("li", { className: "empty" }, to !== null ? "No keys in this range." : prefix ? "No keys with this prefix." : "There are no keys yet."));
+    else if (!entries.length) list.append(h("li", { className: "empty" }, part ? "No key has this in its name." : to !== null ? "No keys in this range." : prefix ? "No keys with this prefix." : "There are no keys yet."));
   }
 
   async function loadMore() {
     if (next === null) return;
     const page = await readPage(next);
+    if (signal.aborted) return;
     append(page);
+    loadedPages += 1;
+    history.replaceState({ ...history.state, pages: loadedPages }, "");
+    if (part) showMatches(scanned + page.scanned);
     countFolders(foldersOf(page.entries), signal);
+  }
+
+  function showMatches(scannedKeys) {
+    scanned = scannedKeys;
+    fill(total, `${count(entries.length)} of ${next === null ? "" : "the first "}${count(scanned)} keys match.`, next !== null && " More searches on.");
   }
 
   /** Lists as many entries as are shown, and redraws them only if they differ. */
   async function relist() {
     const pages = [await readPage(prefix || "\0")];
-    while (pages.length * PAGE < entries.length && pages.at(-1).next !== null) pages.push(await readPage(pages.at(-1).next));
+    while (pages.length < loadedPages && pages.at(-1).next !== null) pages.push(await readPage(pages.at(-1).next));
     const [{ total: number, revision }] = pages;
-    fill(total, `${count(number)} ${number === 1 ? "key" : "keys"}`);
     if (!listedAt || JSON.stringify([pages.flatMap((page) => page.entries), pages.at(-1).next]) !== JSON.stringify([entries, next])) {
       const focused = list.contains(document.activeElement) && document.activeElement.href;
       entries.length = 0;
@@ -136,6 +153,8 @@ export async function open(main, signal, parameters) {
       pages.forEach(append);
       if (focused) [...list.querySelectorAll("a")].find((one) => one.href === focused)?.focus({ preventScroll: true });
     }
+    if (part) showMatches(pages.reduce((sum, page) => sum + page.scanned, 0));
+    else fill(total, `${count(number)} ${number === 1 ? "key" : "keys"}`);
     listedAt = revision;
   }
 
@@ -150,6 +169,11 @@ export async function open(main, signal, parameters) {
     await inTurn(relist);
     countFolders(foldersOf(entries), signal);
     keepCurrent(warning, LIST_EVERY_MS, signal, refresh);
+    const linkTo = (key) => `#/keys?${new URLSearchParams({ ...listParameters, key: show(key), history: 1 })}`;
+    const findDeleted = () => void showDeleted(deleted, { from: prefix || "\0", end, part, linkTo }, signal);
+    // The search holds one of the browser's few connections, so it begins by itself only for a key that seems to be missing.
+    if (chosen === null && (part || (prefix && !entries.length))) findDeleted();
+    else fill(deleted, h("p", {}, button("Recently deleted", findDeleted)));
   }
   details.addEventListener("keychange", () => doing(refresh)());
 
@@ -174,6 +198,12 @@ async function plainPage(from, end, signal) {
     total: reply.count,
     revision: reply.revision,
   };
+}
+
+/** The server searches a limited number of keys for each page, so a page may be empty. */
+async function matchingPage(from, end, part, signal) {
+  const { keys, next, scanned, revision } = await api.query("keys", { start: toBase64(from), end: toBase64(end), part: toBase64(part) }, signal);
+  return { entries: keys.map((key) => ({ name: fromBase64(key), isFolder: false })), next: next === null ? null : fromBase64(next), scanned, revision };
 }
 
 /**
@@ -229,6 +259,7 @@ async function showKey(details, key, signal) {
     details.dispatchEvent(new Event("keychange"));
     if (!signal.aborted) await showKey(details, key, signal);
   };
+  history.addEventListener("restored", () => doing(reload)());
   const discardAndReload = async () => {
     if (unsaved.get() && !(await ask("Discard your edit?", { text: "Reloading replaces the text that you have typed.", yes: "Discard", danger: true }))) return;
     unsaved.discard();
@@ -280,7 +311,7 @@ async function showKey(details, key, signal) {
       fact("Modified", `revision ${kv.modified}`),
       fact("Created", `revision ${kv.created}`),
       fact("Version", kv.version),
-      kv.lease && fact("Lease", h("a", { href: `#/leases?${new URLSearchParams({ id: kv.lease })}` }, BigInt(kv.lease).toString(16)), leaseLeft(kv.lease)),
+      kv.lease && fact("Lease", h("a", { href: `#/leases?${new URLSearchParams({ id: kv.lease })}` }, leaseId(kv.lease)), leaseLeft(kv.lease)),
     ),
     h(
       "p",
@@ -289,7 +320,7 @@ async function showKey(details, key, signal) {
       button("Edit", edit),
       button("Delete", () => removeOne(kv, reload), { className: "danger" }),
       button("History", openHistory),
-      navigator.clipboard && button("Copy", async () => (await navigator.clipboard.writeText(text), say("Copied."))),
+      copyButton(kv.value, () => (choice.value === "Hex" ? null : text)),
     ),
     body,
     history,
@@ -308,16 +339,6 @@ function leaseLeft(id) {
     () => {},
   );
   return left;
-}
-
-function textOf(text, isHex) {
-  const whole = h("pre", { className: isHex ? "hex" : "" }, text.slice(0, SHOWN_CHARACTERS));
-  if (text.length <= SHOWN_CHARACTERS) return text ? whole : h("p", { className: "empty" }, "The value is empty.");
-  const rest = button(`Show all ${count(text.length)} characters`, () => {
-    whole.textContent = text;
-    rest.remove();
-  });
-  return [whole, rest];
 }
 
 async function removeOne(kv, reload) {
@@ -374,8 +395,11 @@ async function putNew(answer) {
   const key = unescape(answer.key);
   const value = ENCODINGS[answer.encoding].parse(answer.value);
   const lease = answer.ttl ? (await api.call("lease/grant", { TTL: answer.ttl })).ID : "";
-  const { done } = await api.create(key, value, lease);
-  if (done) return;
-  if (lease) await api.call("lease/revoke", { ID: lease });
-  throw new Error("This key already exists: nothing was changed.");
+  try {
+    if (!(await api.create(key, value, lease)).done) throw new Error("This key already exists: nothing was changed.");
+  } catch (error) {
+    // After an outage the key may exist, and revoking its lease would delete it.
+    if (lease && !api.isOutage(error)) await api.call("lease/revoke", { ID: lease }).catch((cause) => say(`The unused lease ${leaseId(lease)} was not revoked: ${cause.message}`, "bad"));
+    throw error;
+  }
 }

@@ -1,12 +1,12 @@
 // The Leases page: leases with their keys, locks and elections.
 
 import * as api from "/console/api.js";
-import { count, encode, lasting, show } from "/console/bytes.js";
+import { count, encode, fromBase64, lasting, leaseId, show, toBase64 } from "/console/bytes.js";
 import { clientLink } from "/console/clients.js";
-import { abridged, ask, button, fill, h, inBatches, say } from "/console/dom.js";
+import { abridged, ask, button, doing, fill, h, inBatches, say } from "/console/dom.js";
 import { link } from "/console/keys.js";
 import { keepCurrent, oneAtATime } from "/console/refresh.js";
-import { hex, inParallel, PAGE, PERMISSION_DENIED, Survey } from "/console/survey.js";
+import { inParallel, PAGE, PERMISSION_DENIED, Survey } from "/console/survey.js";
 
 const EVERY_MS = 5000;
 const OUT_OF_RANGE = 11; // also the code for a compacted revision
@@ -25,6 +25,9 @@ export async function open(main, signal, parameters) {
   const foot = h("p", {});
   const extent = h("p", {});
   const warning = h("div", {});
+  const wanted = h("input", { type: "search", id: "lease", value: chosen ? leaseId(chosen) : "", placeholder: "in hex, as kvorumctl prints it", spellcheck: false, autocapitalize: "off" });
+  const find = () => (location.hash = wanted.value.trim() ? `#/leases?${new URLSearchParams({ id: decimalId(wanted.value.trim()) })}` : "#/leases");
+  const missing = h("div", {});
   main.append(
     warning,
     h("p", {}, button("Refresh", () => window.dispatchEvent(new HashChangeEvent("hashchange")))),
@@ -33,6 +36,8 @@ export async function open(main, signal, parameters) {
       "section",
       {},
       h("h2", {}, isTenant ? "Leases of locks and elections" : "All leases"),
+      h("form", { className: "toolbar", role: "search", onsubmit: (event) => (event.preventDefault(), doing(find)({})) }, h("label", { htmlFor: "lease" }, "Lease ID"), wanted, h("button", { type: "submit" }, "Find")),
+      missing,
       total,
       h("div", { className: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, ["Lease", "Remaining TTL", "Granted TTL", "Keys", ""].map((one) => h("th", { scope: "col" }, one)))), table)),
       foot,
@@ -62,7 +67,7 @@ export async function open(main, signal, parameters) {
     const hiddenNames = survey.names.size - held.length;
     drawExtent(hiddenNames);
     const isComplete = survey.hasFoundAllLocks && !hiddenNames;
-    const state = JSON.stringify([held.map(({ claimants, waiting }) => [claimants, waiting]), isComplete]);
+    const state = JSON.stringify([held.map((one) => [one.holder, one.blocker?.key, one.waiters, one.waiting, one.is_complete]), isComplete]);
     if (state === drawnContests) return refreshHolders?.();
     drawnContests = null;
     refreshHolders = held.length ? await showContests(contests, held, signal) : null;
@@ -88,6 +93,8 @@ export async function open(main, signal, parameters) {
     const { ids, leases, unreadable } = survey;
     const onRevoked = (id) => update(() => survey.forget(id));
     const before = rows;
+    const absence = ids.includes(chosen) ? "exists, but you may not read its keys" : "does not exist: it may have expired or been revoked";
+    fill(missing, chosen && !leases.some(({ id }) => id === chosen) && h("p", { className: "notice" }, `The lease ${leaseId(chosen)} ${absence}.`));
     rows = new Map(leases.map(({ id }) => [id, before.get(id) ?? new LeaseRow(id, id === chosen, onRevoked)]));
     for (const [id, row] of before) if (!rows.has(id)) row.element.remove();
     leases.forEach((lease, at) => {
@@ -106,6 +113,13 @@ export async function open(main, signal, parameters) {
   keepCurrent(warning, EVERY_MS, signal, () => update(() => survey.refresh()));
 }
 
+/** The inverse of `leaseId`. Throws on other text. */
+function decimalId(text) {
+  const [, minus, digits] = /^(-?)(?:0x)?([0-9a-f]{1,16})$/i.exec(text) ?? [];
+  if (!digits) throw new Error("A lease ID has up to 16 hex digits, as in 694d7a1c3e5b0f21.");
+  return BigInt.asIntN(64, BigInt(`0x${digits}`) * (minus ? -1n : 1n)).toString();
+}
+
 class LeaseRow {
   #keys = null;
   #ttlCell = h("td", { className: "number" });
@@ -116,7 +130,7 @@ class LeaseRow {
     const revoke = async () => {
       const { keys = [] } = await api.call("lease/timetolive", { ID: id, keys: true }); // the row may be out of date
       const text = keys.length ? `Its ${count(keys.length)} ${keys.length === 1 ? "key is" : "keys are"} deleted with it. Locks held with this lease are released.` : "It has no keys.";
-      if (!(await ask(`Revoke lease ${hex(id)}?`, { text, yes: "Revoke", danger: true }))) return;
+      if (!(await ask(`Revoke lease ${leaseId(id)}?`, { text, yes: "Revoke", danger: true }))) return;
       await api.call("lease/revoke", { ID: id });
       say("Lease revoked.", "good");
       await onRevoked(id);
@@ -124,7 +138,7 @@ class LeaseRow {
     this.element = h(
       "tr",
       { className: isChosen ? "chosen" : "" },
-      h("th", { scope: "row", className: "number" }, hex(id)),
+      h("th", { scope: "row", className: "number" }, leaseId(id)),
       this.#ttlCell,
       this.#grantedCell,
       this.#keysCell,
@@ -141,18 +155,21 @@ class LeaseRow {
   }
 }
 
-/** Each contender for a lock or election puts the key NAME/LEASE. The oldest key wins. */
+/** The server finds each lock's holder and waiters (locks.py). A lock without either is left out. */
 async function readContests(names, signal) {
+  const decoded = (kv) => kv && { ...kv, key: fromBase64(kv.key), value: fromBase64(kv.value) };
   const contests = await inParallel(names, async (name) => {
-    const { kvs, count: all, revision } = await api.range(`${name}/`, `${name}0`, { sort_target: "CREATE", sort_order: "ASCEND", limit: 20 }, signal);
-    const claimants = kvs.filter((kv) => kv.lease && kv.key === `${name}/${hex(kv.lease)}`);
-    return { name, claimants, waiting: all - (kvs.length - claimants.length) - 1, revision, duration: h("td", {}, "…"), client: h("div", {}) };
+    const lock = await api.query("lock", { name: toBase64(name) }, signal);
+    return { ...lock, name, holder: decoded(lock.holder), blocker: decoded(lock.blocker), waiters: lock.waiters.map(decoded), duration: h("td", {}, lock.holder && "…"), client: h("div", {}) };
   });
-  return contests.filter((one) => one?.claimants.length);
+  return contests.filter((one) => one && (one.holder || one.waiting || !one.is_complete));
 }
 
+const valueOf = (kv) => [abridged(kv.value, 100), kv.is_cut && [" ", h("a", { href: link(kv.key) }, "whole value")]];
+
 /** Returns a function that updates what changes while the holders stay: their connections, and the time that has passed. */
-async function showContests(place, held, signal) {
+async function showContests(place, contests, signal) {
+  const held = contests.filter((one) => one.holder);
   fill(
     place,
     h(
@@ -165,19 +182,19 @@ async function showContests(place, held, signal) {
         h(
           "tbody",
           {},
-          held.map(({ name, claimants: [holder, ...next], waiting, duration, client }) =>
+          contests.map(({ name, holder, blocker, waiters: next, waiting, is_complete: isComplete, duration, client }) =>
             h(
               "tr",
               {},
               h("th", { scope: "row" }, h("bdi", {}, show(name))),
-              h("td", {}, client, h("small", {}, "lease ", h("a", { href: link(holder.key) }, hex(holder.lease)))),
-              h("td", {}, abridged(holder.value, 100)),
+              h("td", {}, holder ? [client, h("small", {}, "lease ", h("a", { href: link(holder.key) }, leaseId(holder.lease)))] : ["No holder. It waits for the older key ", h("a", { href: link(blocker.key) }, h("bdi", {}, show(blocker.key)))]),
+              h("td", {}, holder && valueOf(holder)),
               duration,
               h(
                 "td",
                 {},
-                waiting ? count(waiting) : "none",
-                next.length > 0 && h("ol", {}, next.map((kv) => h("li", {}, h("a", { href: link(kv.key) }, hex(kv.lease)), " ", abridged(kv.value, 100)))),
+                !isComplete ? `at least ${count(waiting)}` : waiting ? count(waiting) : "none",
+                next.length > 0 && h("ol", {}, next.map((kv) => h("li", {}, h("a", { href: link(kv.key) }, leaseId(kv.lease)), " ", valueOf(kv)))),
                 waiting > next.length && h("a", { href: `#/keys?${new URLSearchParams({ in: show(`${name}/`) })}` }, `and ${count(waiting - next.length)} more`),
               ),
             ),
@@ -187,11 +204,11 @@ async function showContests(place, held, signal) {
     ),
   );
   const note = place.appendChild(h("div", {}));
-  const findClients = () => document.documentElement.dataset.served === "member" && showHolders(note, held, signal);
+  const findClients = () => document.documentElement.dataset.served === "member" && held.length > 0 && showHolders(note, held, signal);
   findClients();
   const sampledAt = Date.now();
   const sampling = sampled(signal).catch(() => []); // without samples, the revision is shown
-  const starts = await inParallel(held, ({ name, claimants: [holder], revision }) => heldSince(name, holder, revision, signal));
+  const starts = await inParallel(held, ({ name, holder, revision }) => heldSince(name, holder, revision, signal));
   const samples = await sampling;
   const showDurations = () =>
     held.forEach(({ duration }, at) => {
@@ -208,11 +225,11 @@ async function showContests(place, held, signal) {
 
 /** Names the clients that hold the leases. Only members list clients, and only for root. */
 async function showHolders(note, held, signal) {
-  const query = new URLSearchParams([["keyspace", api.keyspace], ...held.map((one) => ["lease", one.claimants[0].lease])]);
+  const query = new URLSearchParams([["keyspace", api.keyspace], ...held.map((one) => ["lease", one.holder.lease])]);
   try {
     const { clients, unreachable } = await api.get(`clients?${query}`, signal);
     fill(note);
-    for (const { claimants: [{ lease }], client } of held) {
+    for (const { holder: { lease }, client } of held) {
       const isLease = (id) => BigInt(`0x${id.replace("-", "")}`) * (id[0] === "-" ? -1n : 1n) === BigInt(lease);
       const holders = clients.filter((one) => one.matched_leases?.some(isLease));
       const line = (one) => h("div", {}, h("a", { href: clientLink(one) }, one.user && `${show(encode(one.user))} at `, one.address), one.unanswered_ping_seconds > 0 && [" ", h("span", { className: "state bad" }, "unanswered PING")]);

@@ -17,18 +17,23 @@ const RETRY_MS = 1000;
 const PROBE_EVERY_MS = 2000;
 const PROBE_TIMEOUT_MS = 5000;
 
+/** The last view's events, and the revision at which it resumes. They outlast a visit to another page and a new login. */
+let retained = null;
+
 export async function open(main, signal, parameters) {
   const text = parameters.get("in") ?? "";
-  const prefix = unescape(text);
   const input = h("input", { type: "search", id: "watched", value: text, placeholder: "all keys", spellcheck: false, autocapitalize: "off" });
   const filter = boundToUrl("search", h("input", { type: "search", id: "wanted", placeholder: "in key or value", spellcheck: false, oninput: draw }));
   const viewOf = (watched) => `#/live?${new URLSearchParams({ in: watched, ...(filter.value && { search: filter.value }) })}`;
   const connection = h("div", { role: "alert" });
   const state = h("output", { className: "total" });
   const list = h("ol", { className: "events" });
-  let events = []; // oldest first, with the gaps between them
+  const id = JSON.stringify([api.target(), api.user(), text]);
+  if (retained?.id !== id) retained = { id, events: [], start: 0, seen: 0 };
+  const kept = retained;
+  let { events, start, seen } = kept; // the events are oldest first, with the gaps between them
+  signal.addEventListener("abort", () => Object.assign(kept, { events, start, seen }), { once: true });
   let mostShown = SHOWN;
-  let seen = 0;
   let resume = null;
   let pausing = null;
   const pause = button("Pause", () => {
@@ -82,13 +87,15 @@ export async function open(main, signal, parameters) {
       const rows = matching.slice(0, mostShown).map((event) => (event.row ??= row(event)));
       const hidden = matching.slice(mostShown);
       const hiddenGaps = hidden.filter((event) => event.isGap).map((gap) => gap.row);
+      const focused = list.contains(document.activeElement) && document.activeElement;
       fill(list, rows, hidden.length > hiddenGaps.length && older, hiddenGaps, !rows.length && h("li", { className: "empty" }, events.length ? "No matching events." : "No events yet."));
+      if (focused) focused.focus({ preventScroll: true });
       tell();
     });
   }
 
+  const prefix = unescape(text); // if it throws, the form stays for a correction
   draw();
-  let start = 0;
 
   /** Watches from `start`, until the server ends the watch or `held` aborts. */
   async function watch(held) {
@@ -104,7 +111,7 @@ export async function open(main, signal, parameters) {
       if (!batch.length) continue;
       start = batch.at(-1).modified + 1;
       seen += batch.length;
-      const time = new Date().toLocaleTimeString("en-GB");
+      const time = `received ${new Date().toLocaleTimeString("en-GB")}`; // a server does not record when a key has changed
       for (const event of batch) events.push({ ...event, time });
       if (events.length > KEPT) events = events.filter((event, at) => event.isGap || at >= events.length - KEPT);
       draw();

@@ -13,7 +13,7 @@ const MIN_GENERATED_DIGITS = 8; // of a lease ID that a server has chosen
 const NOT_FOUND = 5;
 export const PERMISSION_DENIED = 7;
 
-export const hex = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
+const hex = (id) => BigInt.asUintN(64, BigInt(id)).toString(16);
 
 const nameOf = (key) => key.slice(0, key.lastIndexOf("/"));
 

@@ -32,9 +32,10 @@ class FakeRange:
         start = bisect_left(self._keys, request.key)
         end = len(self._keys) if request.range_end == b"\0" else bisect_left(self._keys, request.range_end)
         stop = min(end, start + request.limit)
-        response = RangeResponse(
-            header={"revision": REVISION}, kvs=self.items[start:stop], more=stop < end, count=end - start
-        )
+        items = self.items[start:stop]
+        if request.sort_target == RangeRequest.CREATE:
+            items = sorted(self.items[start:end], key=lambda item: item.create_revision)[: request.limit]
+        response = RangeResponse(header={"revision": REVISION}, kvs=items, more=stop < end, count=end - start)
         call.on_abandon(self._on_cancel)
         if not call.begin_reply(response.ByteSize()):
             call.reply(response.SerializeToString())

@@ -1,0 +1,81 @@
+// Lists the recently deleted keys of a range. It replays their deletions, as `kvorumctl watch --rev` does.
+
+import * as api from "/console/api.js";
+import { count, show } from "/console/bytes.js";
+import { button, fill, h } from "/console/dom.js";
+
+const FIRST_REVISIONS = 100_000;
+const MAX_LISTED = 200;
+const SILENCE_MS = 10_000; // a server does not report that it has read the whole history
+
+const folded = (bytes) => bytes.replace(/[A-Z]/g, (letter) => letter.toLowerCase());
+
+/** Lists the keys from `from` to `end` whose name has `part`. `linkTo` gives the URL of a key's history. */
+export async function showDeleted(place, search, signal, revisions = FIRST_REVISIONS) {
+  const { from, end, part, linkTo } = search;
+  const progress = h("p", { role: "status" }, "Searching the history…");
+  const list = h("ul", { className: "deleted-keys" });
+  fill(place, h("h2", {}, "Recently deleted"), progress, list);
+  const deletions = new Map(); // key -> revision, oldest first
+  let hasDropped = false;
+  let start = 1;
+  let isCompacted = false;
+
+  function add(events) {
+    const matching = events.filter(({ key }) => folded(key).includes(folded(part)));
+    if (!matching.length) return;
+    hasDropped ||= matching.length > MAX_LISTED;
+    for (const { key, modified } of matching.slice(-MAX_LISTED)) {
+      deletions.delete(key);
+      deletions.set(key, modified);
+    }
+    for (const key of [...deletions.keys()].slice(0, -MAX_LISTED)) {
+      deletions.delete(key);
+      hasDropped = true;
+    }
+    fill(list, [...deletions].reverse().map(([key, revision]) => h("li", {}, h("a", { href: linkTo(key) }, h("bdi", {}, show(key))), " ", h("small", {}, `deleted at revision ${revision}`))));
+  }
+
+  /** Returns after a silence. */
+  async function replay() {
+    const stop = new AbortController();
+    const stopped = AbortSignal.any([signal, stop.signal]);
+    try {
+      const next = await api.watch(from, end, start, stopped, { filters: ["NOPUT"] });
+      for (;;) {
+        const events = await Promise.race([next(), api.pause(SILENCE_MS, stopped)]);
+        if (events === undefined) return;
+        if (events === null) throw new Error("The connection was lost while the history was read.");
+        add(events);
+        if (events.at(-1)?.modified >= search.revision) return; // later ones have happened during the search
+      }
+    } finally {
+      stop.abort();
+    }
+  }
+
+  const again = (text, further) => button(text, () => void showDeleted(place, search, signal, further));
+  try {
+    search.revision = (await api.range(from, "", { count_only: true }, signal)).revision;
+    start = Math.max(1, search.revision - revisions);
+    for (;;) {
+      try {
+        await replay();
+        break;
+      } catch (error) {
+        if (!(error.compacted > start)) throw error;
+        start = error.compacted;
+        isCompacted = true;
+      }
+    }
+  } catch (error) {
+    if (!signal.aborted) fill(progress, `The search is incomplete: ${error.message} `, again("Look again", revisions));
+    return;
+  }
+  fill(
+    progress,
+    `The server has reported ${deletions.size ? "these" : "none"} since revision ${start}${isCompacted ? "; older changes were compacted" : ""}. `,
+    hasDropped && `Only the last ${count(MAX_LISTED)} are listed: narrow the search, or restore many keys with kvorumctl revert. `,
+    start > 1 && !isCompacted ? again("Look further back", 10 * revisions) : again("Look again", revisions),
+  );
+}
