@@ -520,7 +520,7 @@ def test_backup_age_comes_from_the_latest_report(page, reports, text, is_alarm):
 
 @pytest.mark.full
 def test_members_are_sorted_by_name_and_show_quota_usage(page):
-    half = {"db_in_use": 1 << 30, "db_size": 3 << 30, "quota": 2 << 30}
+    half = {"release": "1.0", "db_in_use": 1 << 30, "db_size": 3 << 30, "quota": 2 << 30}
     members = [member(name, **half) for name in ("m10", "", "m2", "m1")]
     serve_cluster(page, "m1", members)
     page.goto("#/cluster")

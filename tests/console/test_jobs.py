@@ -4,11 +4,18 @@ import json
 
 import pytest
 
+from kvorum.client.api import USER_ADD, USER_CHANGE_PASSWORD
+from kvorum.client.operator_api import CREATE
 from kvorum.client.recipes.rollout import Report, Versions, digest_of, encode_report, report_key
-from kvorum.pb.rpc_pb2 import LeaseGrantRequest, LeaseLeasesRequest
+from kvorum.pb.operator_pb2 import CreateRequest
+from kvorum.pb.rpc_pb2 import AuthUserAddRequest, AuthUserChangePasswordRequest, LeaseGrantRequest, LeaseLeasesRequest
+from tests.auth import enable_auth
 from tests.calls import Api
+from tests.commands import kvorumctl_command, output
 from tests.console.actions import click, put_many, see
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
+from tests.console.command import running_console
+from tests.keyspaces import create_keyspace
 from tests.servers import start_in_process
 
 pytestmark = [pytest.mark.live, pytest.mark.full, needs_chromium]
@@ -177,3 +184,52 @@ def test_rejected_new_key_leaves_no_lease(page, member):
     see(page, "permission denied")
     with Api(member.address) as api:
         assert not api(LeaseLeasesRequest()).leases
+
+
+@pytest.mark.parametrize("keyspace", ["", "shop"])
+def test_users_are_read_a_page_at_a_time_with_patterns_and_revoked_names_marked(page, member, keyspace):
+    def run(line):
+        output(kvorumctl_command(member, f"--keyspace={keyspace} {line}" if keyspace else line))
+
+    create_keyspace(member, "shop")
+    for line in ("user add web-* --no-password", "user add web-a-* --pattern", "user add web-a-1 --no-password"):
+        run(line)
+    run("user delete web-a-1 --revoke-name")
+    run("user add web-a-1 --no-password")
+    with member.client(keyspace=keyspace or None) as db:
+        for number in range(60):
+            db.call(USER_ADD, AuthUserAddRequest(name=f"u{number}", options={"no_password": True}))
+    calls = []
+    page.on("request", lambda request: calls.append(request.url))
+    page.goto(f"?keyspace={keyspace}#/users")
+    see(page, "Showing 50 of 63")
+    assert sum(url.endswith("/user/get") for url in calls) == 50
+    page.get_by_label("Search").fill("WEB")
+    page.keyboard.press("Enter")
+    see(page, "Showing 3 of 63")
+    marks = [card.locator(".state").all_inner_texts() for card in page.locator(".card").all()]
+    assert (marks, page.locator("#revoked").inner_text()) == ([[], ["pattern"], ["revoked"]], "web-a-1")
+
+
+def test_command_whose_password_has_changed_says_so_instead_of_judging_the_members(page, member, db):
+    enable_auth(db, "first")
+    with running_console(member, "--user=root:first") as console:
+        page.goto(console.url)
+        see(page, "1 of 1 voters are healthy")
+        with member.client(user="root", password="first") as root:
+            root.call(USER_CHANGE_PASSWORD, AuthUserChangePasswordRequest(name="root", password="second"))
+        see(page, "The login of kvorumctl console was rejected")
+        assert not page.get_by_text("voters are healthy").count()
+        page.goto("about:blank")
+
+
+def test_keyspaces_beyond_the_first_page_are_reachable_and_a_refresh_keeps_the_focus(page, member):
+    with member.client() as db:
+        for number in range(201):
+            db.call(CREATE, CreateRequest(name=f"k{number}", nonce=1, lineage=1))
+    page.goto("#/catalog")
+    click(page, "More")
+    page.get_by_role("button", name="k200").focus()
+    row = page.get_by_role("button", name="k200").element_handle()
+    page.wait_for_function("row => !row.isConnected", arg=row)
+    assert page.evaluate("document.activeElement.textContent") == "k200"

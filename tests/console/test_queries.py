@@ -108,3 +108,13 @@ def test_query_needs_the_callers_permission_and_valid_parameters():
             assert as_root(prefix="?")["message"] == "prefix must be Base64"
             assert "expect must be" in as_root(expect=-1)["message"]
             assert console.status("/console/api/query/unknown") == 404
+            assert console.status("/console/api/query/revoked-names", authorization=tokens["alice"]) != 200
+
+
+def test_member_and_command_name_the_revoked_names_and_the_member_whose_counters_they_have():
+    with start_in_process() as member, running_console(member) as command:
+        own_id = at(member).json("/console/api/cluster")["self"]
+        assert [console.json("/console/api/keyspaces")["member"] for console in (at(member), command)] == [own_id] * 2
+        for line in ("user add a-* --pattern", "user add a-1 --no-password", "user delete a-1 --revoke-name"):
+            assert ctl(member, line).status == 0
+        assert [get(console, "revoked-names") for console in (at(member), command)] == [["a-1"]] * 2

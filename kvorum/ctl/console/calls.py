@@ -18,10 +18,14 @@ from kvorum.ctl.console.pinned import PinnedCore
 from kvorum.ctl.session import REQUEST_BYTES, Session, create_client
 from kvorum.errors import Code
 from kvorum.pb import rpc_pb2 as rpc
+from kvorum.pb.operator_pb2 import Catalog, ListRequest
 from kvorum.server.json_api.gateway import JsonGateway
-from kvorum.server.json_api.routes import EDIT_REVOCATIONS, METHODS
+from kvorum.server.json_api.routes import EDIT_REVOCATIONS, METHODS, JsonRoute
 
-_ROUTES: Final = METHODS | {EDIT_REVOCATIONS.path: EDIT_REVOCATIONS}
+_LIST_KEYSPACES: Final = JsonRoute(methods.OPERATOR_LIST, ListRequest, Catalog, False, False)
+"""It has no JSON path: only a query calls it."""
+_OPERATOR_ROUTES: Final = {route.path: route for route in (EDIT_REVOCATIONS, _LIST_KEYSPACES)}
+_ROUTES: Final = METHODS | _OPERATOR_ROUTES
 
 MAX_KEYSPACES: Final = 8
 """Each keyspace that an operator switches into has its own connections. The least recently used are closed."""
@@ -37,7 +41,7 @@ class Calls:
         self._tasks: set[asyncio.Task[None]] = set()
         self._thread = SideThread(loop)
         self.gateway = JsonGateway(
-            unary=dict.fromkeys([*methods.UNARY, EDIT_REVOCATIONS.path], self._on_call),
+            unary=dict.fromkeys([*methods.UNARY, *_OPERATOR_ROUTES], self._on_call),
             streams={methods.WATCH: lambda stream, head: _Watch(stream, lambda: self._core_for(head), self.spawn)},
             call_later=loop.call_later,
             run_in_thread=self._thread.run,

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 from urllib.error import HTTPError
 
-from kvorum import EtcdError
+from kvorum import EtcdError, LoginFailed
 from kvorum.base import compact_json
 from kvorum.base.tenancy.tenant_settings import has_rate_limit
 from kvorum.base.wire.exchange import JSON, Request
@@ -40,19 +40,25 @@ _UNSUPPORTED: Final = "Only kvorum's members provide this. The server is etcd, o
 _OUTAGE_STATUSES: Final = (429, 500, 503, 504)
 
 
+def _cause_of(error: OSError | ValueError) -> str:
+    """The proxy's own message, unless there is none, as when a load balancer has responded."""
+    if isinstance(error, HTTPError):
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            return str(compact_json.loads(error.read())["message"])
+    return str(error)
+
+
 def _usage_error(error: OSError | ValueError) -> EtcdError:
     """Tells an outage from settings with which a proxy never provides the usage. May read the response's body."""
     if isinstance(error, TimeoutError):
         text = "The proxy's read from the cluster has timed out, as it does while the cluster has no quorum."
         return EtcdError(text, Code.UNAVAILABLE)
     if isinstance(error, HTTPError) and error.code in _OUTAGE_STATUSES:
-        try:
-            cause = compact_json.loads(error.read())["message"]
-        except OSError, ValueError, KeyError:  # A load balancer has responded.
-            cause = str(error)
-        return EtcdError(f"The proxy cannot read from the cluster: {cause}", Code.UNAVAILABLE)
+        return EtcdError(f"The proxy cannot read from the cluster: {_cause_of(error)}", Code.UNAVAILABLE)
     needs = "a kvorum proxy with the console enabled, and --user where authentication is enabled"
-    return EtcdError(f"Rates and limits are not available ({error}). They need {needs}.", Code.FAILED_PRECONDITION)
+    return EtcdError(
+        f"Rates and limits are not available ({_cause_of(error)}). They need {needs}.", Code.FAILED_PRECONDITION
+    )
 
 
 class Pages:
@@ -70,6 +76,8 @@ class Pages:
             self._user = read_common_name(Path(kwargs["tls"].certificate))
         self._is_proxy = False
         self._cluster_id = 0
+        self._login_error: LoginFailed | None = None
+        """From the last listing of the members. Their reports then fail too, although they may be healthy."""
         certificate = (
             Path(kwargs["tls"].certificate).read_bytes() if kwargs["tls"] and kwargs["tls"].certificate else b""
         )
@@ -146,6 +154,7 @@ class Pages:
         catalog = await self._core.call(LIST, listing)
         rows = {one.entry.id: keyspace_json(one) | {"rejected": None} for one in catalog.keyspaces}
         page = {"at": time.monotonic(), "more": catalog.more, "keyspaces": list(rows.values())}
+        page["member"] = f"{catalog.header.member_id:x}"
         add_load(page, await self._query_members(LIST, listing))
         if limited := [one.entry.id for one in catalog.keyspaces if has_rate_limit(one.entry.settings)]:
             shares = ShareResponse()
@@ -181,7 +190,10 @@ class Pages:
     async def _cluster(self, request: Request) -> dict[str, Any]:
         page = asyncio.Queue[dict[str, Any]]()
         self._view.get_page(float(request.query.get("since", ["0"])[0]), "", page.put_nowait)
-        return await page.get()
+        result = await page.get()
+        if self._login_error is not None:
+            raise EtcdError(self._login_error.message, self._login_error.code)
+        return result
 
     async def _members(self) -> rpc.MemberListResponse:
         return await self._core.call(api.MEMBER_LIST, rpc.MemberListRequest())
@@ -203,10 +215,12 @@ class Pages:
         async def run() -> None:
             try:
                 listed = await self._members()
-            except EtcdError:  # The page keeps the previous members, and shows the error of each.
+            except EtcdError as error:  # The page keeps the previous members, and shows the error of each.
+                self._login_error = error if isinstance(error, LoginFailed) else None
                 self._view.member_id = 0
                 on_done(None)
             else:
+                self._login_error = None
                 self._view.member_id = listed.header.member_id
                 on_done(listed.members[:MAX_URLS])
 

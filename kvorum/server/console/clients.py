@@ -11,7 +11,10 @@ ROWS: Final = 100
 
 
 def parse_query(request: Request) -> ClientQuery:
-    """With `address`, it also requests the details. `lease` may be repeated, and refers to `keyspace`."""
+    """With `address`, it also requests the details. `lease` may be repeated, and refers to `keyspace`.
+
+    Without a lease, an empty `keyspace` selects all.
+    """
     sort, user, key, server, address, keyspace = (
         request.query.get(name, [""])[0] for name in ("sort", "user", "key", "server", "address", "keyspace")
     )
@@ -21,5 +24,7 @@ def parse_query(request: Request) -> ClientQuery:
     query = ClientQuery(order=sort.upper() or None, user=user, watched_key=key.encode() or None, more_leases=leases[1:])
     query.server, query.address, query.details, query.limit = server, address, bool(address), ROWS + len(leases)
     if leases:
-        query.lease, query.keyspace = leases[0], keyspace
+        query.lease = leases[0]
+    if leases or keyspace:
+        query.keyspace = keyspace
     return query

@@ -26,6 +26,9 @@ STALE_AFTER_S: Final = 15.0
 
 MAX_WAIT_S: Final = 0.2
 
+OVERDUE_S: Final = 2.0
+"""A refresh that takes longer marks the reports that it has not renewed yet. A call may take far longer to fail."""
+
 PageDone = Callable[[dict[str, Any]], None]
 ReportDone = Callable[[dict[str, Any] | str], None]
 """Receives a member's report or an error text."""
@@ -37,19 +40,22 @@ class MemberTransport(Protocol):
 
 
 class LastReport:
-    __slots__ = ("error", "report", "samples")
+    __slots__ = ("error", "is_awaited", "report", "samples")
 
     def __init__(self) -> None:
         self.report: dict[str, Any] = {}
         self.error: str | None = None
         """The last error; "" after a success, None while the first request is in flight."""
         self.samples: list[dict[str, Any]] = []
+        self.is_awaited = False
+        """Whether the current refresh has yet to renew it."""
 
     def reset(self) -> None:
         self.error = None
         self.report = {}
 
     def record(self, result: dict[str, Any] | str) -> None:
+        self.is_awaited = False
         if isinstance(result, str):
             self.error = result
             self.report = {}
@@ -85,6 +91,7 @@ class ClusterView:
         self._is_refreshing = False
         self._pending_reports = 0
         self._refreshed_at = -CACHE_TTL_S
+        self._refresh_started_at = 0.0
 
     def get_page(self, since: float, token: str, on_done: PageDone) -> None:
         """Passes the cluster's page to `on_done`, with samples after `since`. The user must already be authorized."""
@@ -94,9 +101,12 @@ class ClusterView:
         self._waiting.append((since, on_done))
         if not self._is_refreshing:
             self._is_refreshing = True
+            self._refresh_started_at = self.now()
+            for last_report in self._last_reports.values():
+                last_report.is_awaited = True
             self.list_members(partial(self._on_members, token))
-        elif self._pending_reports:
-            self._schedule_respond()
+        if self._waiting and self._members:
+            self._schedule_respond(MAX_WAIT_S if self._pending_reports else OVERDUE_S)
 
     def _on_members(self, token: str, members: Sequence[MemberMessage] | None) -> None:
         if members is not None:  # if the store is unresponsive, keep the previous membership
@@ -106,7 +116,8 @@ class ClusterView:
             for last_report in self._last_reports.values():
                 last_report.reset()
         self._pending_reports = 1
-        self._schedule_respond()
+        self._cancel_respond()
+        self._schedule_respond(MAX_WAIT_S)
         for member in self._members:
             last_report = self._last_reports[member.ID]
             self._pending_reports += 1
@@ -131,14 +142,17 @@ class ClusterView:
             self._refreshed_at = self.now()
             self._respond()
 
-    def _schedule_respond(self) -> None:
+    def _schedule_respond(self, delay_s: float) -> None:
         if self._respond_timer is None:
-            self._respond_timer = self.call_later(MAX_WAIT_S, self._respond)
+            self._respond_timer = self.call_later(delay_s, self._respond)
 
-    def _respond(self) -> None:
+    def _cancel_respond(self) -> None:
         if self._respond_timer is not None:
             self._respond_timer.cancel()
             self._respond_timer = None
+
+    def _respond(self) -> None:
+        self._cancel_respond()
         waiting = self._waiting
         self._waiting = []
         for since, on_done in waiting:
@@ -146,10 +160,16 @@ class ClusterView:
 
     def _render_page(self, since: float) -> dict[str, Any]:
         members = [self._member_json(member, since) for member in self._members]
-        return {"self": f"{self.member_id:x}", "members": members, "summary": summarize(members, time.time())}
+        return {
+            "self": f"{self.member_id:x}",
+            "members": members,
+            "summary": summarize(members, time.time()),
+            "is_refreshing": self._is_refreshing,
+        }
 
     def _member_json(self, member: MemberMessage, since: float) -> dict[str, Any]:
         last_report = self._last_reports[member.ID]
+        is_late = self.now() >= self._refresh_started_at + OVERDUE_S
         return {
             **last_report.report,
             "id": f"{member.ID:x}",
@@ -158,6 +178,7 @@ class ClusterView:
             "client_urls": list(member.clientURLs),
             "learner": member.isLearner,
             "error": last_report.error,
+            "is_overdue": is_late and last_report.is_awaited and last_report.error == "",
             "samples": [sample for sample in last_report.samples if sample["at"] > since],
         }
 

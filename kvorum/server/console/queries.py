@@ -1,7 +1,7 @@
 """Serves the answers that the console's pages only draw, alike at a member, a proxy and `kvorumctl console`.
 
-A query makes ordinary Range calls with the browser's credentials, so it needs no permission of its own, counts against
-a tenant's limits, and works with etcd. Keys in parameters and responses are Base64.
+A query makes ordinary calls with the browser's credentials, so it needs no permission of its own, counts against
+a tenant's limits, and reads keys at etcd too. Keys in parameters and responses are Base64.
 """
 
 from __future__ import annotations
@@ -13,11 +13,12 @@ from importlib import import_module
 from typing import Any, Final
 
 from kvorum.base import compact_json
-from kvorum.base.protocol.methods import RANGE
+from kvorum.base.protocol.methods import OPERATOR_LIST, RANGE
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.wire.exchange import JSON, Request
 from kvorum.base.wire.routes import UnaryRoute
 from kvorum.errors import ApiError, Code
+from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS
 from kvorum.server.console.key_search import find_keys
 from kvorum.server.console.reader import Reader
@@ -72,11 +73,22 @@ async def _keys(reader: Reader, request: Request) -> dict[str, Any]:
     return await find_keys(reader, _key(request, "start"), _key(request, "end"), _key(request, "part"))
 
 
-_QUERIES: Final[dict[str, Callable[[Reader, Request], Awaitable[Any]]]] = {
-    "rollout": _rollout,
-    "lock": _lock,
-    "keys": _keys,
+async def _revoked_names(reader: Reader, request: Request) -> list[str]:
+    keyspace = _text(request, "keyspace")
+    catalog = Catalog.FromString(await reader.call(ListRequest(names=[keyspace], known_identities=0)))
+    if not keyspace:
+        return list(catalog.identities.revoked_names)
+    entries = (one.entry for one in catalog.keyspaces if one.entry.state == CatalogEntry.ACTIVE)
+    return [name for entry in entries for name in entry.settings.revoked_names]
+
+
+_QUERIES: Final[dict[str, tuple[str, Callable[[Reader, Request], Awaitable[Any]]]]] = {
+    "rollout": (RANGE, _rollout),
+    "lock": (RANGE, _lock),
+    "keys": (RANGE, _keys),
+    "revoked-names": (OPERATOR_LIST, _revoked_names),
 }
+"""The RPC that each query calls, and its function."""
 
 
 class Queries:
@@ -86,14 +98,13 @@ class Queries:
 
     def serve(self, request: Request, gateway: JsonGateway) -> None:
         """Responds to a request whose path ends in a query's name. `gateway` serves that browser's other calls."""
-        query = _QUERIES.get(request.path.rpartition("/")[2])
-        if query is None:
+        path, query = _QUERIES.get(request.path.rpartition("/")[2], ("", None))
+        route = gateway.routes.get(path)
+        if query is None or not isinstance(route, UnaryRoute):
             request.not_found()
             return
-        if not request.require_method("GET") or (head := head_of(request, RANGE, None)) is None:
+        if not request.require_method("GET") or (head := head_of(request, path, None)) is None:
             return
-        route = gateway.routes[RANGE]
-        assert isinstance(route, UnaryRoute)
         task = asyncio.create_task(self._respond(request, query, Reader(route.handler, head, request.exchange.peer)))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from typing import Any, Final
 
+from google.protobuf.message import Message
+
 from kvorum.base.tenancy.limit_errors import names_rate_limit
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.peer import Peer
@@ -52,7 +54,7 @@ class Reader:
         request.revision = self.revision
         retries = 0
         while True:
-            result = await self._call(request)
+            result = await self._call(request, is_divisible=request.limit > 1)
             if isinstance(result, bytes):
                 response = RangeResponse.FromString(result)
                 self.revision = self.revision or response.header.revision
@@ -65,10 +67,18 @@ class Reader:
             else:
                 raise ApiError(result)
 
-    async def _call(self, request: RangeRequest) -> bytes | int | Status:
+    async def call(self, request: Message) -> bytes:
+        """Makes one call, for a handler of another RPC than Range."""
+        result = await self._call(request, is_divisible=False)
+        if isinstance(result, Status):
+            raise ApiError(result)
+        assert isinstance(result, bytes)
+        return result
+
+    async def _call(self, request: Message, *, is_divisible: bool) -> bytes | int | Status:
         """Returns the response, or the size of one that is too large, or the error."""
         await asyncio.sleep(0)  # A proxy's cache responds at once.
-        call = _RangeCall(self._peer, is_divisible=request.limit > 1)
+        call = _RangeCall(self._peer, is_divisible=is_divisible)
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
                 self._handler(call, self._head, request.SerializeToString())

@@ -14,7 +14,14 @@ from kvorum.server.status.summary import Cluster
 def summarize(members: Sequence[Mapping[str, Any]], now_unix_s: float) -> dict[str, Any]:
     """`members` are those of the Cluster page, each with its report or error."""
     membership_error = "" if members else "the member's store is not responding"
-    return Cluster([_facts(member) for member in members], now_unix_s, membership_error).summary()
+    return Cluster([_facts(member) for member in members], now_unix_s, membership_error, _binary_size).summary()
+
+
+def _binary_size(size_bytes: int) -> str:
+    """As the pages format sizes."""
+    power = min(max(size_bytes.bit_length() - 1, 0) // 10, 4)
+    number = size_bytes / 1024**power
+    return f"{number:.{1 if power and number < 100 else 0}f} {('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"
 
 
 def _facts(member: Mapping[str, Any]) -> Facts:

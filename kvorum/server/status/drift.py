@@ -62,6 +62,8 @@ def _compare_members(members: Sequence[Facts], name: str) -> Drift | None:
     flagged = [(member, setting) for member, setting in settings if setting.source == "flag"]
     if name not in (QUOTA, RETENTION) or not flagged or not all(member.settings for member in members):
         step = f"Give all the same value, one at a time: `kvorum install member --{name}=VALUE`, or edit that flag."
+        if not any(member.release or member.settings for member in members):
+            step = f"Give all the same --{name}, and restart them one at a time."
         return Drift(text, step)
     wanted = _common_quota(members) if name == QUOTA else _majority([setting.value for _, setting in settings])
     if any(setting.value == wanted and setting.source != "flag" for _, setting in settings):

@@ -38,6 +38,8 @@ def judge_replacement(voters: Sequence[Facts]) -> Replacement:
     if reasons and any(not voter.admission for voter in responding) and len({one.release for one in responding}) > 1:
         reason = f"{reasons[0]}, and a leader of an earlier release admits no member then"
         return Replacement("impossible", reason, "Finish the rolling upgrade.")
+    if not any(voter.release for voter in responding):
+        return Replacement("manual", "etcd replaces no member by itself")
     if Admission.NO_JOIN in admissions:
         return Replacement("manual", "not every voter runs with --join", "Add --join to each member.")
     if reasons:

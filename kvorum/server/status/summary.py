@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import starmap
 from typing import Any, Final
@@ -51,6 +51,10 @@ _ALARM_STEPS: Final = {
         "Then run `kvorumctl alarm disarm`."
     ),
 }
+_ETCD_NOSPACE_STEP: Final = (
+    "Delete keys, compact, and run `kvorumctl defrag --cluster`, because etcd counts its whole file. Or raise "
+    "--quota-backend-bytes, and restart the members one at a time. Then run `kvorumctl alarm disarm`."
+)
 _STATE_STEPS: Final = {
     "frozen": "Repeat the cutover's command, or run `kvorumctl replica abort --endpoints=TARGET --source=SOURCE`.",
     "retired": "Use the cluster that has taken over. If there is none, run `kvorumctl replica promote --force`.",
@@ -139,7 +143,14 @@ class Cluster:
     `membership_error` is the reason why the members are unknown; `members` then holds only the endpoints queried.
     """
 
-    def __init__(self, members: Sequence[Facts], now_unix_s: float, membership_error: str = "") -> None:
+    def __init__(
+        self,
+        members: Sequence[Facts],
+        now_unix_s: float,
+        membership_error: str = "",
+        format_bytes: Callable[[int], str] = format_size,
+    ) -> None:
+        self._format_bytes = format_bytes
         self._members = members
         self._now_unix_s = now_unix_s
         self._membership_error = membership_error
@@ -341,6 +352,8 @@ class Cluster:
             step = _ALARM_STEPS.get(alarm, "Run `kvorumctl alarm disarm`.")
             if alarm == "NOSPACE" and full_disks:
                 step = f"Free space on the full disk of {full_disks}. Then run `kvorumctl alarm disarm`."
+            elif alarm == "NOSPACE" and not any(member.release for member in self._responding):
+                step = _ETCD_NOSPACE_STEP
             elif alarm == "NOSPACE" and (raising := quota_steps.get(member_id)):
                 step = f"{raising} Or delete keys and compact. Then run `kvorumctl alarm disarm`."
             subject = "the cluster" if member_id == "0" else names.get(member_id, member_id)
@@ -416,7 +429,8 @@ class Cluster:
                 step = "Check the network and the peer certificates; their logs have the error."
                 yield Problem("disconnected", f"{member.label} is not connected to {peer.label}", step, member.id)
         if 0 < member.quota_bytes * MAX_QUOTA_USE < _counted_bytes(member):
-            text = f"{member.label} uses {format_size(_counted_bytes(member))} of {format_size(member.quota_bytes)}"
+            used = self._format_bytes(_counted_bytes(member))
+            text = f"{member.label} uses {used} of {self._format_bytes(member.quota_bytes)}"
             step = "Delete keys and compact, or run `kvorumctl cluster update --quota=SIZE`."
             if not member.settings or member.settings[QUOTA].source == "flag":
                 step = "Delete keys and compact (with etcd, also defragment), or raise --quota-backend-bytes."

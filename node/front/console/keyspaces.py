@@ -39,6 +39,7 @@ def serve_keyspaces(member: Member, view: MemberView, query_others: QueryOthers,
         catalog = Catalog.FromString(reply)
         rows = {keyspace.entry.id: keyspace_json(keyspace) for keyspace in catalog.keyspaces}
         page = {"at": member.calls.now(), "more": catalog.more, "keyspaces": list(rows.values())}
+        page["member"] = f"{member.member_id:x}"
         limited = [keyspace.entry.id for keyspace in catalog.keyspaces if has_rate_limit(keyspace.entry.settings)]
 
         def on_rate_limited(shares: bytes | Status = b"") -> None:

@@ -1,8 +1,11 @@
 """The advice for members whose quotas or retentions differ never spreads an odd member's value."""
 
+import re
+
 import pytest
 
 from kvorum.base.protocol.cluster_settings import DEFAULT_QUOTA_BYTES, QUOTA, RETENTION, format_quota
+from kvorum.server.console.summary import summarize
 from kvorum.server.status.facts import Alarm, Facts, Setting
 from kvorum.server.status.summary import Cluster
 
@@ -66,3 +69,22 @@ def test_step_for_nospace_raises_the_quota_that_the_member_uses(flags, used_byte
     members[0].alarms = {Alarm("a0", "NOSPACE")}
     found = step(members, "alarm")
     assert expected in found and "alarm disarm" in found
+
+
+def test_advice_for_a_full_etcd_names_no_feature_of_kvorum():
+    members = [
+        Facts(f"a{index}", f"m{index}", has_leader=True, quota_bytes=quota, used_bytes=1000, file_bytes=2 * MIB)
+        for index, quota in enumerate((2 * MIB, 2 * MIB, GIB))
+    ]
+    members[0].alarms = {Alarm("a0", "NOSPACE")}
+    summary = Cluster(members, 0).summary()
+    assert [problem["kind"] for problem in summary["problems"]] == ["alarm", "quota", "quota", "settings"]
+    assert "defrag --cluster" in step(members, "alarm")
+    assert not re.search("cluster update|--join|kvorum install", str(summary))
+
+
+@pytest.mark.parametrize(("size_bytes", "text"), [(1000, "1000 B"), (2 * MIB, "2.0 MiB"), (200 * GIB, "200 GiB")])
+def test_console_states_sizes_in_the_units_of_its_tables(size_bytes, text):
+    member = {"id": "a", "name": "a", "client_urls": [], "learner": False, "error": "", "leader": "a"}
+    summary = summarize([member | {"db_size": size_bytes, "quota": size_bytes}], 0)
+    assert summary["problems"][0]["text"] == f"a uses {text} of {text}"

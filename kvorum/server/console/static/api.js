@@ -9,6 +9,7 @@ const WRITE_TIMEOUT_MS = 60_000;
 const DEADLINE_EXCEEDED = 4;
 const UNAVAILABLE = 14;
 const NEEDS_LOGIN = /user name is empty|invalid auth token|revision (of auth store|in header) is old|operator's valid token|no namespace is served/;
+const LOGIN_REJECTED = /authentication failed, invalid user ID or password/;
 // All of a tenant's limits have one gRPC code, so only the text from kvorum/base/tenancy/limit_errors.py names this one.
 const OVER_REQUEST_RATE = /over its limit: requests_per_second/;
 // From a member, and from kvorum/ctl/console/pinned.py.
@@ -132,7 +133,8 @@ function checkLogin(error, token) {
   }
   if (local) {
     const name = keyspace || local.keyspace;
-    if (NEEDS_LOGIN.test(error.message)) error.message += `. Restart kvorumctl console with ${name ? `--keyspace=${name} and --keyspace-user` : "--user or a user's certificate"}.`;
+    if (LOGIN_REJECTED.test(error.message)) error.message = `The login of kvorumctl console was rejected (${error.message}). The user's password may have changed: restart the command with the current one.`;
+    else if (NEEDS_LOGIN.test(error.message)) error.message += `. Restart kvorumctl console with ${name ? `--keyspace=${name} and --keyspace-user` : "--user or a user's certificate"}.`;
     return error;
   }
   if (keyspacePrefix && /operator's valid token/.test(error.message)) {
@@ -212,6 +214,9 @@ export async function query(name, parameters, signal = undefined) {
   const path = `/query/${name}?${new URLSearchParams(parameters)}`;
   return (await ask(keyspace && !local ? path : `/console/api${path}`, { signal })).json();
 }
+
+/** The names whose certificates the keyspace rejects. Only the cluster's root can read them, at a member. */
+export const revokedNames = (signal) => get(`query/revoked-names?${new URLSearchParams({ keyspace })}`, signal);
 
 export async function signIn(name, password) {
   const reply = await ask("/v3/auth/authenticate", { method: "POST", body: JSON.stringify({ name, password }) }, logsInToKeyspace());

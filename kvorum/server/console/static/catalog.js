@@ -2,13 +2,13 @@
 
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
-import { fill, h } from "/console/dom.js";
+import { button, fill, h, redraw } from "/console/dom.js";
 import { gauge, table } from "/console/tables.js";
 import { boundToUrl } from "/console/url.js";
 
 const EVERY_MS = 5000;
 const FIRST_MS = 1000; // a rate needs two samples
-const MAX_ROWS = 200;
+const PAGE = 200;
 
 const THROTTLING = { parked: "parked", rejected: "rejected by this member", rate_limited: "over a rate limit" };
 
@@ -25,6 +25,7 @@ const ORDERS = {
 
 export async function open(main, signal) {
   let keyspaces = null;
+  let mostRows = PAGE;
   const place = h("div", {}, h("p", { className: "notice" }, "Querying the member …"));
   const filter = h("input", { type: "search", placeholder: "Name, identity, state or alarm", "aria-label": "Filter", oninput: draw });
   const order = h("select", { "aria-label": "Order", onchange: draw }, Object.keys(ORDERS).map((one) => h("option", { value: one }, `Sort by ${one}`)));
@@ -38,11 +39,13 @@ export async function open(main, signal) {
     }
     const wanted = filter.value.trim().toLowerCase();
     const found = [...keyspaces.values()].filter((one) => `${one.name} ${one.identities} ${one.state} ${one.alarms}`.toLowerCase().includes(wanted));
-    const shown = found.sort(ORDERS[order.value]).slice(0, MAX_ROWS);
+    const shown = found.sort(ORDERS[order.value]).slice(0, mostRows);
     const busy = [...keyspaces.values()].reduce((sum, one) => sum + one.busy, 0);
     const list = table(["Name", "State", "Size", "Quota", "Limits", "Retention", "Keys", "Revision", "Writes/s", "Reads/s", "Share of time", "Throttled/s"], shown.map((one) => row(one, busy)));
     list.classList.replace("narrow", "dense");
-    fill(place, list, h("p", { className: "empty" }, `Showing ${count(shown.length)} of ${count(keyspaces.size)}. Reads and time are summed over all members${omitted(keyspaces.missing)}; parked requests are those of this member. A share is of the time spent on all named keyspaces, which is ${percent(busy)} of one core. Select a name to switch into the keyspace.`, api.local && " Throttled/s omits the requests that a member rejects when it is busy."));
+    list.classList.add("tall");
+    const more = found.length > shown.length && h("p", {}, button("More", () => ((mostRows += PAGE), draw())));
+    redraw(place, list, more, h("p", { className: "empty" }, `Showing ${count(shown.length)} of ${count(keyspaces.size)}. Reads and time are summed over all members${omitted(keyspaces.missing)}; parked requests are those of this member. A share is of the time spent on all named keyspaces, which is ${percent(busy)} of one core. Select a name to switch into the keyspace.`, api.local && " Throttled/s omits the requests that a member rejects when it is busy."));
   }
 
   while (!signal.aborted) {
@@ -71,13 +74,13 @@ async function load(before, signal) {
       const old = before?.get(one.id);
       // A restart resets the counters.
       const rateBetween = (first, last) => (first != null && last >= first ? (last - first) / (page.at - old.at) : null);
-      const rateOf = (name) => rateBetween(old?.[name], one[name]);
+      const rateOf = (name) => (old?.member === page.member ? rateBetween(old[name], one[name]) : null); // each member has its own
       const ratesOf = (name) => Object.entries(one.load).map(([member, counters]) => rateBetween(old?.load[member]?.[name], counters[name])).filter((value) => value !== null);
       const sumOf = (name) => ratesOf(name).reduce((sum, value) => sum + value, null);
       const writeRates = ratesOf("writes"); // every member executes each write
       const throttling = Object.keys(THROTTLING).map((name) => [name, rateOf(name)]).filter(([, value]) => value);
       const throttled = throttling.reduce((sum, [, value]) => sum + value, 0);
-      all.set(one.id, { ...one, at: page.at, writeRate: writeRates.length ? Math.max(...writeRates) : null, readRate: sumOf("reads"), busy: sumOf("busy_seconds"), throttling, throttled });
+      all.set(one.id, { ...one, at: page.at, member: page.member, writeRate: writeRates.length ? Math.max(...writeRates) : null, readRate: sumOf("reads"), busy: sumOf("busy_seconds"), throttling, throttled });
     }
   }
   return all;

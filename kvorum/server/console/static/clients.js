@@ -2,7 +2,7 @@
 
 import * as api from "/console/api.js";
 import { count, encode, lasting, rate, show, size } from "/console/bytes.js";
-import { fill, h } from "/console/dom.js";
+import { fill, h, redraw } from "/console/dom.js";
 import { table } from "/console/tables.js";
 import { boundToUrl } from "/console/url.js";
 
@@ -17,15 +17,16 @@ export async function open(main, signal, parameters) {
   const onchange = () => refresh.abort();
   const user = h("input", { type: "search", placeholder: "User, or prefix*", "aria-label": "User", onchange });
   const key = h("input", { type: "search", placeholder: "Watched key", "aria-label": "Watched key", onchange });
+  const keyspace = h("input", { type: "search", placeholder: "Keyspace", "aria-label": "Keyspace", onchange });
   const order = h("select", { "aria-label": "Order", onchange }, ORDERS.map((one) => h("option", { value: one }, `Sort by ${one}`)));
   if (address) main.append(h("h1", {}, `Client ${text(address)}`), h("p", {}, h("a", { href: "#/clients" }, "All clients")), place);
-  else main.append(h("h1", {}, "Clients"), h("p", { className: "toolbar" }, boundToUrl("user", user), boundToUrl("key", key), boundToUrl("sort", order)), place);
+  else main.append(h("h1", {}, "Clients"), h("p", { className: "toolbar" }, boundToUrl("user", user), boundToUrl("key", key), boundToUrl("keyspace", keyspace), boundToUrl("sort", order)), place);
   signal.addEventListener("abort", onchange);
 
   for (let isFirst = true; !signal.aborted; isFirst = false) {
     refresh = new AbortController();
     try {
-      const query = new URLSearchParams(address ? { address, server: parameters.get("server") ?? "" } : { sort: order.value, user: user.value.trim(), key: key.value });
+      const query = new URLSearchParams(address ? { address, server: parameters.get("server") ?? "" } : { sort: order.value, user: user.value.trim(), key: key.value, keyspace: keyspace.value.trim() });
       if (isFirst || !document.hidden) draw(place, await api.get(`clients?${query}`, signal), address ? details : overview);
     } catch (error) {
       if (signal.aborted) return;
@@ -50,9 +51,7 @@ function wide(id, heads, lines) {
 }
 
 function draw(place, result, view) {
-  const focused = place.contains(document.activeElement) && document.activeElement.href;
-  fill(place, result.unreachable.map((one) => h("p", { className: "alarm" }, `The clients of ${one.server} are missing: ${one.error}`)), view(result));
-  if (focused) [...place.querySelectorAll("a")].find((link) => link.href === focused)?.focus({ preventScroll: true });
+  redraw(place, result.unreachable.map((one) => h("p", { className: "alarm" }, `The clients of ${one.server} are missing: ${one.error}`)), view(result));
 }
 
 export function proxyTable(proxies) {

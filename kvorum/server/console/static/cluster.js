@@ -3,12 +3,12 @@
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
 import { proxyTable } from "/console/clients.js";
-import { ask, button, fill, h, say } from "/console/dom.js";
+import { ask, button, fill, h, redraw, say } from "/console/dom.js";
 import { banner, duration } from "/console/keyspace.js";
 import { plot } from "/console/plots.js";
 
 const EVERY_MS = 5000;
-const SOON_MS = 1000; // until every member has responded or failed once
+const SOON_MS = 1000; // until every member has responded or failed
 const KEPT = 180;
 const SKEW_ENTRIES = 100; // members report at different moments, so even the leader may seem to be behind
 const SEVERE = ["no_leader", "alarm", "storage", "state"]; // the problems that make client calls fail
@@ -32,7 +32,7 @@ export async function open(main, signal) {
     since = Math.max(0, Math.min(...cluster.members.filter((one) => !one.error).map((one) => samples.get(one.id).at(-1)?.at ?? 0)));
     if (!Number.isFinite(since)) since = 0;
     draw(cluster);
-    return cluster.members.every((one) => one.error !== null);
+    return !cluster.is_refreshing && cluster.members.every((one) => one.error !== null);
   }
 
   function draw(cluster) {
@@ -43,10 +43,11 @@ export async function open(main, signal) {
     const line = (name) =>
       members.map((one) => ({ name: names.get(one.id), points: samples.get(one.id).map((sample) => [sample.at, sample[name]]), isDown: !!one.error }));
     const partial = answering.filter((one) => one.partial).map((one) => names.get(one.id));
-    const focused = place.contains(document.activeElement) ? document.activeElement.dataset.act : "";
-    fill(
+    const overdue = members.filter((one) => one.is_overdue).map((one) => names.get(one.id));
+    redraw(
       place,
-      members.every((one) => one.error !== null) && summary(cluster.summary, partial.length > 0),
+      overdue.length > 0 && h("p", { className: "alarm mild" }, h("strong", {}, `Waiting for a response from ${overdue.join(", ")}.`), " The state below may be out of date."),
+      members.every((one) => one.error !== null) && summary(cluster.summary, partial.length > 0 || overdue.length > 0),
       banner(answering),
       partial.length > 0 && h("p", { className: "notice" }, `Only the basic status of ${partial.join(", ")} is shown. Plots, disk latency, certificates, proxies and backups need a kvorum member with the console enabled.`),
       h(
@@ -73,7 +74,6 @@ export async function open(main, signal) {
         plot("Keys", line("keys"), count),
       ),
     );
-    if (focused) place.querySelector(`[data-act="${focused}"]`)?.focus();
   }
 
   function row(member, leader, cluster, names) {
@@ -85,11 +85,12 @@ export async function open(main, signal) {
     const trip = member.error ? undefined : (here?.round_trips_ms?.[member.id] ?? member.round_trips_ms?.[here?.id]);
     const [stateName, kind] =
       member.error === null ? ["querying …", ""]
+      : member.is_overdue ? ["no response", "bad"]
       : member.error ? [judged.role, "bad"]
       : isLeader ? ["leader", "lead"]
       : [member.learner ? "learner" : "follower", ""];
     const state = h("span", { className: `state ${kind}` }, stateName);
-    const full = member.quota ? member.db_in_use / member.quota : 0; // the quota ignores the size on disk
+    const full = member.quota ? judged.used_bytes / member.quota : 0; // kvorum counts the data in use, and etcd its whole file
     return h(
       "tr",
       {},
@@ -112,7 +113,7 @@ export async function open(main, signal) {
     const answers = Object.values(readiness);
     const isWell = healthy && !isPartial && !notices.length && answers.every((one) => one.answer !== "unknown");
     return [
-      h("p", { className: "notice" }, isWell && h("strong", {}, "All is well. "), headline, certificates),
+      h("p", { className: healthy ? "notice" : problems.some(({ kind }) => SEVERE.includes(kind)) ? "notice bad" : "notice mild" }, isWell && h("strong", {}, "All is well. "), !healthy && h("strong", {}, "The cluster has problems. "), headline, certificates),
       h("div", { className: "notice" }, answers.map((one) => h("div", {}, h("strong", {}, `${one.question}: `), withCode(one.text)))),
       ...[...problems, ...notices].map(problem),
     ];

@@ -35,6 +35,17 @@ export function fill(element, ...children) {
   return element;
 }
 
+const identityOf = (control) => control.dataset.act ?? control.href ?? control.textContent;
+
+/** As `fill`, for a refresh: keeps the scroll positions of tables, and the focus on the same link or button. */
+export function redraw(element, ...children) {
+  const focused = element.contains(document.activeElement) ? identityOf(document.activeElement) : null;
+  const positions = Array.from(element.querySelectorAll(".scroll"), (one) => [one.scrollLeft, one.scrollTop]);
+  fill(element, children);
+  element.querySelectorAll(".scroll").forEach((one, at) => one.scrollTo(...(positions[at] ?? [0, 0])));
+  if (focused !== null) [...element.querySelectorAll("a, button")].find((one) => identityOf(one) === focused)?.focus({ preventScroll: true });
+}
+
 /** Shows a notification for a few seconds and announces it to screen readers. */
 export function say(text, kind = "") {
   const line = h("p", { className: `message ${kind}` }, text);

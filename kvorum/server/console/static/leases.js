@@ -3,7 +3,7 @@
 import * as api from "/console/api.js";
 import { count, encode, fromBase64, lasting, leaseId, show, toBase64 } from "/console/bytes.js";
 import { clientLink } from "/console/clients.js";
-import { abridged, ask, button, doing, fill, h, inBatches, say } from "/console/dom.js";
+import { abridged, ask, button, doing, fill, h, inBatches, redraw, say } from "/console/dom.js";
 import { link } from "/console/keys.js";
 import { keepCurrent, oneAtATime } from "/console/refresh.js";
 import { inParallel, PAGE, PERMISSION_DENIED, Survey } from "/console/survey.js";
@@ -170,7 +170,7 @@ const valueOf = (kv) => [abridged(kv.value, 100), kv.is_cut && [" ", h("a", { hr
 /** Returns a function that updates what changes while the holders stay: their connections, and the time that has passed. */
 async function showContests(place, contests, signal) {
   const held = contests.filter((one) => one.holder);
-  fill(
+  redraw(
     place,
     h(
       "div",

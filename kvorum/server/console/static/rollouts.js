@@ -2,7 +2,7 @@
 
 import * as api from "/console/api.js";
 import { count, fromBase64, read as unescape, show, toBase64 } from "/console/bytes.js";
-import { fill, h } from "/console/dom.js";
+import { fill, h, redraw } from "/console/dom.js";
 import { keepCurrent } from "/console/refresh.js";
 import { table } from "/console/tables.js";
 
@@ -36,9 +36,9 @@ export async function open(main, signal, parameters) {
 
   let drawn = "";
   async function refresh() {
-    const { revision, ...result } = await api.query("rollout", { prefix: toBase64(unescape(text)), expect }, signal);
+    const { revision: _, ...result } = await api.query("rollout", { prefix: toBase64(unescape(text)), expect }, signal);
     const state = JSON.stringify(result);
-    if (state !== drawn) fill(place, result.status && status(result.status), prefixes(result));
+    if (state !== drawn) redraw(place, result.status && status(result.status), prefixes(result));
     drawn = state;
   }
 

@@ -2,7 +2,7 @@
 
 import * as api from "/console/api.js";
 import { count, rate, size } from "/console/bytes.js";
-import { fill, h } from "/console/dom.js";
+import { fill, h, redraw } from "/console/dom.js";
 import { plot } from "/console/plots.js";
 import { gauge, table } from "/console/tables.js";
 
@@ -33,7 +33,7 @@ export async function open(main, signal) {
         samples = samples.filter((one) => one.tenant === use.tenant).slice(1 - MAX_SAMPLES);
         samples.push({ ...use, at: Date.now() / 1000, requests, written, read });
         fill(heading, use.tenant === null ? "Proxy" : ["Usage of ", h("bdi", {}, use.tenant)]);
-        fill(place, alarms(status, use), use.tenant === null ? ofProxy(use, requests) : [ofTenant(use, requests, written, read), history()]);
+        redraw(place, alarms(status, use), use.tenant === null ? ofProxy(use, requests) : [ofTenant(use, requests, written, read), history()]);
       }
     } catch (error) {
       if (signal.aborted) return;

@@ -1,11 +1,16 @@
 // The Users page: authentication, users, roles and permissions (RBAC).
 
 import * as api from "/console/api.js";
-import { after, read as unescape, toBase64 } from "/console/bytes.js";
-import { ask, button, fill, h, say } from "/console/dom.js";
+import { after, count, read as unescape, toBase64 } from "/console/bytes.js";
+import { ask, button, doing, fill, h, inBatches, say } from "/console/dom.js";
+import { oneAtATime } from "/console/refresh.js";
 import { described, kindOf } from "/console/rights.js";
+import { inParallel } from "/console/survey.js";
+import { boundToUrl } from "/console/url.js";
 
 const ROOT = "root";
+const PAGE = 50;
+const UNIMPLEMENTED = 12;
 const KINDS = ["READWRITE", "READ", "WRITE"];
 
 /** As in etcd, the change also succeeds for a user who cannot have a password. Only kvorum reports that; with etcd, a login shows it. */
@@ -17,27 +22,58 @@ async function changePassword(name, password) {
   return reply;
 }
 
-export async function open(main) {
-  const place = h("div", {});
-  main.append(h("h1", {}, "Users and roles"), place);
+/** A user or role may be deleted after it was listed. */
+function skipDeleted(error) {
+  if (!/name not found/.test(error.message)) throw error;
+}
 
-  async function draw() {
-    const [status, { users: userNames = [] }, { roles: roleNames = [] }] = await Promise.all([
+/** Only the operator's API has them, which a page reaches at a member. Returns {names, error}. */
+async function readRevoked(signal) {
+  if (api.local?.keyspace || document.documentElement.dataset.served !== "member") return { names: [], error: "only a member's console for the whole cluster can read them" };
+  try {
+    return { names: await api.revokedNames(signal) };
+  } catch (error) {
+    return { names: [], error: error.code !== UNIMPLEMENTED && error.message }; // etcd revokes none
+  }
+}
+
+export async function open(main, signal) {
+  const place = h("div", {});
+  const search = boundToUrl("search", h("input", { type: "search", placeholder: "Part of a name", "aria-label": "Search", spellcheck: false, autocapitalize: "off", onchange: () => doing(draw)() }));
+  main.append(h("h1", {}, "Users and roles"), h("p", { className: "toolbar" }, search), place);
+  const most = { users: PAGE, roles: PAGE };
+  const inTurn = oneAtATime();
+  const draw = () => inTurn(load);
+  let roleNames = [];
+
+  /** Reads the first of the names that match the search, since each takes a call. Returns them and a footer. */
+  async function readSome(kind, names, read) {
+    const matching = names.filter((name) => name.toLowerCase().includes(search.value.trim().toLowerCase()));
+    const shown = await inParallel(matching.slice(0, most[kind]), (name) => read(name).then((details) => ({ ...details, name }), skipDeleted));
+    const more = matching.length > most[kind] && change(`More ${kind}`, () => (most[kind] += PAGE));
+    const found = shown.filter(Boolean);
+    return [found, found.length < names.length ? h("p", { className: "empty" }, `Showing ${count(found.length)} of ${count(names.length)}. `, more) : !names.length && h("p", { className: "empty" }, "None.")];
+  }
+
+  async function load() {
+    const [status, { users: userNames = [] }, { roles: listedRoles = [] }] = await Promise.all([
       api.call("auth/status"),
       api.call("auth/user/list"),
       api.call("auth/role/list"),
     ]);
-    const users = await Promise.all(userNames.map(async (name) => ({ name, roles: (await api.call("auth/user/get", { name })).roles ?? [] })));
-    const roles = await Promise.all(roleNames.map(async (name) => ({ name, ...(await api.call("kvorum/role/get", { role: name })) })));
+    roleNames = listedRoles;
+    const [users, usersFoot] = await readSome("users", userNames, (name) => api.call("kvorum/user/get", { name }, signal));
+    const [roles, rolesFoot] = await readSome("roles", roleNames, (name) => api.call("kvorum/role/get", { role: name }, signal));
+    const revoked = await readRevoked(signal);
     fill(
       place,
       h(
         "p",
         { className: `alarm ${status.enabled ? "good" : "mild"}` },
         status.enabled ? "Authentication is enabled: clients must log in, and their roles determine their access. " : "Authentication is disabled: any client that can connect has full access. ",
-        status.enabled ? button("Disable authentication", disable, { className: "danger" }) : button("Enable authentication", () => enable(users)),
+        status.enabled ? button("Disable authentication", disable, { className: "danger" }) : button("Enable authentication", () => enable(userNames)),
       ),
-      h("div", { className: "columns even" }, userTable(users, roles), roleTable(roles)),
+      h("div", { className: "columns even" }, userTable(users, usersFoot, revoked), roleTable(roles, rolesFoot)),
     );
   }
 
@@ -47,8 +83,8 @@ export async function open(main) {
       if ((await action()) !== null) await draw();
     }, given);
 
-  async function enable(users) {
-    if (!users.some((one) => one.name === ROOT && one.roles.includes(ROOT))) {
+  async function enable(userNames) {
+    if (!userNames.includes(ROOT) || !(await api.call("auth/user/get", { name: ROOT })).roles?.includes(ROOT)) {
       throw new Error("First add the user “root” and grant it the role “root”: authentication requires an administrator.");
     }
     const sure = await ask("Enable authentication?", { text: `Clients without credentials will be rejected. ${api.local ? "That includes kvorumctl console." : "You will also have to log in."} The v2 API has its own authentication: without that, it stays open if it has keys, and is denied otherwise.`, yes: "Enable" });
@@ -64,7 +100,7 @@ export async function open(main) {
     await draw();
   }
 
-  function userTable(users, roles) {
+  function userTable(users, foot, revoked) {
     const add = () =>
       asked("New user", [{ name: "name", label: "Name", required: true }, { name: "password", label: "Password (empty: certificate authentication only)", type: "password", autocomplete: "new-password" }], "Add", ({ name, password }) =>
         api.call("auth/user/add", password ? { name, password } : { name, options: { no_password: true } }),
@@ -74,12 +110,14 @@ export async function open(main) {
       {},
       h("h2", {}, "Users"),
       change("New user", add),
-      users.length === 0 && h("p", { className: "empty" }, "None."),
-      users.map(({ name, roles: given }) =>
+      users.map(({ name, roles: given = [], is_pattern: isPattern }) =>
         h(
           "article",
           { className: "card" },
           h("h3", {}, h("bdi", {}, name)),
+          isPattern && h("p", {}, h("span", { className: "state lead" }, "pattern"), ` It admits the certificates whose names begin with ${name.slice(0, -1)}`),
+          !isPattern && name.endsWith("*") && h("p", { className: "empty" }, "This is no pattern: it admits only this exact name."),
+          revoked.names.includes(name) && h("p", {}, h("span", { className: "state bad" }, "revoked"), " Certificates with this name are rejected."),
           h(
             "ul",
             { className: "tags" },
@@ -89,12 +127,12 @@ export async function open(main) {
             "p",
             { className: "toolbar" },
             change("Grant role", () => {
-              const others = roles.map((role) => role.name).filter((role) => !given.includes(role));
+              const others = roleNames.filter((role) => !given.includes(role));
               if (!others.length && given.includes(ROOT)) throw new Error("This user has every role.");
               const options = others.length ? others : [];
               if (!given.includes(ROOT) && !options.includes(ROOT)) options.push(ROOT);
               return asked(`Grant a role to ${name}`, [{ name: "role", label: "Role", options }], "Grant", async ({ role }) => {
-                if (role === ROOT && !roles.some((one) => one.name === ROOT)) await api.call("auth/role/add", { name: ROOT });
+                if (role === ROOT && !roleNames.includes(ROOT)) await api.call("auth/role/add", { name: ROOT });
                 return api.call("auth/user/grant", { user: name, role });
               });
             }),
@@ -103,16 +141,18 @@ export async function open(main) {
           ),
         ),
       ),
+      foot,
+      revoked.error && h("p", { className: "empty" }, `Revoked names are not marked: ${revoked.error}.`),
+      revoked.names.length > 0 && [h("h2", {}, "Revoked names"), h("div", { id: "revoked" }, inBatches(revoked.names, (name) => h("div", {}, h("bdi", {}, name)), PAGE))],
     );
   }
 
-  function roleTable(roles) {
+  function roleTable(roles, foot) {
     return h(
       "section",
       {},
       h("h2", {}, "Roles"),
       change("New role", () => asked("New role", [{ name: "name", label: "Name", required: true }], "Add", ({ name }) => api.call("auth/role/add", { name }))),
-      roles.length === 0 && h("p", { className: "empty" }, "None."),
       roles.map(({ name, perm: rights = [], per_user: perUser = [] }) =>
         h(
           "article",
@@ -123,7 +163,7 @@ export async function open(main) {
             "ul",
             { className: "rights" },
             rights.map((right) =>
-              h("li", {}, `${kindOf(right)} `, h("bdi", {}, h("code", {}, described(right))), change("×", () => sure(`Revoke this permission from ${name}?`, () => api.call("auth/role/revoke", { role: name, key: right.key, range_end: right.range_end })), { "aria-label": `Revoke ${described(right)} from ${name}` })),
+              h("li", {}, `${kindOf(right)} `, h("bdi", {}, h("code", {}, described(right))), change("×", () => sure(`Revoke the permission to ${kindOf(right)} ${described(right)} from ${name}?`, () => api.call("auth/role/revoke", { role: name, key: right.key, range_end: right.range_end })), { "aria-label": `Revoke ${described(right)} from ${name}` })),
             ),
             perUser.map((right) => h("li", {}, `${kindOf(right)} `, h("bdi", {}, h("code", {}, described(right))), " (per user)")),
           ),
@@ -135,6 +175,7 @@ export async function open(main) {
           ),
         ),
       ),
+      foot,
     );
   }
 
@@ -146,6 +187,7 @@ const KEEP = "Keep it, and revoke its roles";
 const ALLOW = "Delete it, and let the pattern apply";
 
 async function deleteUser(name) {
+  if (name === ROOT && (await api.call("auth/status")).enabled) throw new Error("The user root cannot be deleted while authentication is enabled.");
   const remove = () => api.call("auth/user/delete", { name });
   const user = await api.call("kvorum/user/get", { name });
   const gain = await gainOf(name, user);

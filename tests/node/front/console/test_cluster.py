@@ -11,6 +11,7 @@ from kvorum.pb.rpc_pb2 import Member
 from kvorum.server.console.cluster import (
     CACHE_TTL_S,
     MAX_WAIT_S,
+    OVERDUE_S,
     STALE_AFTER_S,
     ClusterView,
     parse_report_response,
@@ -210,3 +211,34 @@ def test_report_is_error_if_member_processes_do_not_respond():
 )
 def test_peer_report_response_maps_to_report_or_error_text(response, expected):
     assert parse_report_response(*response) == expected
+
+
+def overdue(page):
+    return [member["name"] for member in page["members"] if member["is_overdue"]]
+
+
+def show_healthy(world):
+    world.show()
+    world.others.requests[0][2]({"id": "a2", "leader": "a1"})
+    world.clock.advance(CACHE_TTL_S)
+
+
+def test_previous_reports_are_marked_while_the_listing_hangs(world):
+    show_healthy(world)
+    world.view.list_members = lambda _done: None
+    pages = world.show()
+    world.clock.advance(OVERDUE_S)
+    assert (overdue(pages[0]), pages[0]["is_refreshing"]) == (["a", "b"], True)
+
+
+def test_slow_member_is_marked_only_while_its_report_is_overdue(world):
+    show_healthy(world)
+    for delay_s, expected in ((MAX_WAIT_S, []), (OVERDUE_S, ["b"])):
+        pages = world.show()
+        world.clock.advance(delay_s)
+        pages = world.show()
+        world.clock.advance(MAX_WAIT_S)
+        assert overdue(pages[0]) == expected
+    world.others.requests[1][2]({"id": "a2", "leader": "a1"})
+    (page,) = world.show()
+    assert (overdue(page), page["is_refreshing"]) == ([], False)
