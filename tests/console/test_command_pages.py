@@ -191,7 +191,9 @@ def test_etcd_shows_its_data_and_names_the_missing_pages(page):
     with start_etcd() as etcd, running_console(etcd) as console, Client(etcd.address) as db:
         page.goto(console.url)
         page.get_by_text("Only the basic status").wait_for()
-        assert page.locator(".state.lead").count() and not page.locator(".alarm").count()
+        assert page.locator(".state.lead").count()
+        findings = page.locator(".alarm strong").all_inner_texts()
+        assert findings == ["the cluster cannot lose a member: it has only one voter."]
         visit(page, "Clients", "The server is etcd")
         check_live(page, db, "etcd-event")
         visit(page, "Keyspaces", "The server is etcd")

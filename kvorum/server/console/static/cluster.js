@@ -46,7 +46,7 @@ export async function open(main, signal) {
     const overdue = members.filter((one) => one.is_overdue).map((one) => names.get(one.id));
     redraw(
       place,
-      overdue.length > 0 && h("p", { className: "alarm mild" }, h("strong", {}, `Waiting for a response from ${overdue.join(", ")}.`), " The state below may be out of date."),
+      overdue.length > 0 && h("p", { className: "notice mild" }, h("strong", {}, `Waiting for a response from ${overdue.join(", ")}.`), " The state below may be out of date."),
       members.every((one) => one.error !== null) && summary(cluster.summary, partial.length > 0 || overdue.length > 0),
       banner(answering),
       partial.length > 0 && h("p", { className: "notice" }, `Only the basic status of ${partial.join(", ")} is shown. Plots, disk latency, certificates, proxies and backups need a kvorum member with the console enabled.`),
@@ -85,7 +85,6 @@ export async function open(main, signal) {
     const trip = member.error ? undefined : (here?.round_trips_ms?.[member.id] ?? member.round_trips_ms?.[here?.id]);
     const [stateName, kind] =
       member.error === null ? ["querying …", ""]
-      : member.is_overdue ? ["no response", "bad"]
       : member.error ? [judged.role, "bad"]
       : isLeader ? ["leader", "lead"]
       : [member.learner ? "learner" : "follower", ""];
@@ -95,7 +94,7 @@ export async function open(main, signal) {
       "tr",
       {},
       h("th", { scope: "row" }, h("span", { className: `dot dot-${cluster.members.indexOf(member) % 8}` }), member.name || "(not started)", member.id === cluster.self && h("small", {}, " this member"), h("small", { className: "id" }, member.id), h("small", { className: "id" }, member.client_urls.join(" "))),
-      h("td", {}, state, member.error && judged.role !== "waiting" && h("small", { className: "id" }, member.error)),
+      h("td", {}, state, member.is_overdue && h("small", { className: "id" }, "its response is overdue"), member.error && judged.role !== "waiting" && h("small", { className: "id" }, member.error)),
       h("td", {}, member.release ? `${member.release} (API ${member.version})` : member.version ? `API ${member.version}` : ""),
       h("td", { className: "number" }, trip === undefined ? "" : `${trip.toFixed(1)} ms`),
       h("td", { className: "number" }, judged.fsync_ms === null ? "" : `${judged.fsync_ms.toFixed(1)} ms`),
