@@ -2,6 +2,7 @@
 
 import re
 import sys
+from contextlib import suppress
 from typing import Final
 
 from kvorum.base.cli.terminal import supports_escapes
@@ -26,7 +27,8 @@ def _write(kind: Kind, text: str) -> None:
         text = "\n".join(f"<{_PRIORITIES[kind]}>{line}" for line in text.split("\n"))
     if supports_escapes(sys.stderr):
         text = CLEAR_LINE + text
-    print(text, file=sys.stderr, flush=True)
+    with suppress(OSError):  # A log on a full disk, or without a reader, must not stop the command's work.
+        print(text, file=sys.stderr, flush=True)
 
 
 log: Final = Log(_write)

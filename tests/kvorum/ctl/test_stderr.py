@@ -1,5 +1,10 @@
 """The log of an operator's command: a line's kind decides its priority and its advice, and its wording does not."""
 
+import errno
+import io
+import os
+import sys
+
 import pytest
 
 from kvorum.ctl import stderr
@@ -28,3 +33,17 @@ def test_only_the_retry_of_a_call_to_a_cluster_gets_advice_on_tls(capsys):
     log.warn(f"Retrying: {TLS_ERROR}")
     log.retrying("s3://bucket: certificate verify failed")
     assert ["cacert" in line for line in capsys.readouterr().err.splitlines()] == [True, False, False]
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EPIPE])
+def test_log_goes_on_after_a_line_that_cannot_be_written(monkeypatch, code):
+    class Stream(io.StringIO):
+        def write(self, text):
+            if text == "lost":
+                raise OSError(code, os.strerror(code))
+            return super().write(text)
+
+    monkeypatch.setattr(sys, "stderr", Stream())
+    log.error("lost")
+    log.info("written")
+    assert sys.stderr.getvalue() == "written\n"
