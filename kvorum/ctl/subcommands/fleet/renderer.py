@@ -85,6 +85,7 @@ class Renderer:
         wanted = await asyncio.to_thread(render_all, self._outputs, snapshots, allows_empty=self._allows_empty)
         revisions = {prefix.hex(): snapshot.revision for prefix, snapshot in snapshots.items()}
         for target in await self._installation.install(wanted, revisions):
+            self._applied = {}  # A reload that fails may leave the service with neither version.
             self._log.info(f"Wrote {target.path} at revision {max(revisions.values())}")
         self._installed = self._attempted
 
