@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import difflib
 import re
+from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
 from kvorum.ctl.subcommands.fleet.tree import Files
+
+MAX_COMPARISONS: Final = 30_000_000
 
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
@@ -24,8 +28,24 @@ def differences(root: Path, installed: Files | None, wanted: Files) -> Iterator[
         name = _escaped(str(root / path)).replace("\n", "\\n")
         yield f"--- {name if path in before else '/dev/null'}\n"
         yield f"+++ {name if path in wanted else '/dev/null'}\n"
-        for line in list(difflib.unified_diff(_lines(before.get(path)), _lines(wanted.get(path))))[2:]:
+        for line in _hunks(_lines(before.get(path)), _lines(wanted.get(path))):
             yield line if line.endswith("\n") else f"{line}\n\\ No newline at end of file\n"
+
+
+def _hunks(old: list[str], new: list[str]) -> list[str]:
+    """A file that would take too long to compare is shown as replaced."""
+    if _comparisons(old, new) <= MAX_COMPARISONS:
+        return list(difflib.unified_diff(old, new))[2:]
+    return [f"@@ -1,{len(old)} +1,{len(new)} @@\n", *(f"-{line}" for line in old), *(f"+{line}" for line in new)]
+
+
+def _comparisons(old: list[str], new: list[str]) -> int:
+    """Estimates difflib's worst case: for each change, it visits all pairs of equal lines but the most frequent."""
+    changes = len(set(pairwise(old)) - set(pairwise(new)))
+    counts = Counter(new)
+    frequent = len(new) // 100 + 1
+    pairs = sum(counts[line] for line in old if counts[line] <= frequent)
+    return (changes + 1) * pairs
 
 
 def _lines(content: bytes | None) -> list[str]:
