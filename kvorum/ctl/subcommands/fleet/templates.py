@@ -6,6 +6,7 @@ import json
 import traceback
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from types import BuiltinMethodType
 from typing import Any, Final
 
 import jinja2
@@ -32,6 +33,22 @@ class _Environment(jinja2.Environment):
         return obj[argument] if argument in obj else self.undefined(f"there is no key {argument!r}")
 
 
+class _Missing(jinja2.StrictUndefined):
+    """It also fails within a list or a mapping, which would otherwise print it as `Undefined`."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        self._fail_with_undefined_error()
+
+
+def _printed(value: Any) -> Any:
+    """Rejects a method. `limits.items` is one even if the JSON has such a field, and would print its address."""
+    if isinstance(value, BuiltinMethodType):
+        raise ValueError(f'.{value.__name__} is a method: write ["{value.__name__}"] for a field of that name')
+    return value
+
+
 class Template:
     def __init__(self, path: Path, prefixes: Sequence[bytes], log: Log, *, allows_few_instances: bool) -> None:
         """It can include the templates in its directory. Raises RenderFailed if it is unreadable or malformed."""
@@ -43,8 +60,9 @@ class Template:
         self._allows_few_instances = allows_few_instances
         self._environment = _Environment(
             loader=jinja2.FileSystemLoader(path.parent, "utf-8-sig"),
-            undefined=jinja2.StrictUndefined,
+            undefined=_Missing,
             keep_trailing_newline=True,
+            finalize=_printed,
         )
         self._environment.filters.update(
             under=self._under,

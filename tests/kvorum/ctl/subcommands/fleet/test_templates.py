@@ -83,6 +83,8 @@ def test_template_renders_values_as_text(load, text, expected):
         ("{{ (keys | under('/c/'))['items'] }}", "there is no key 'items'"),
         ("{{ keys['/c/none'] | from_json }}", "there is no key '/c/none'"),
         ("{{ [keys['/c/none']] | to_json }}", "there is no key '/c/none'"),
+        ("{{ [keys['/c/none']] }}", "there is no key '/c/none'"),
+        ("{{ ('{\"items\": 5}' | from_json).items }}", 'write ["items"]'),
         ("{{ keys['/c/bad'] | from_json }}", "invalid JSON"),
         ("{{ keys['/c/bad'] | from_yaml }}", "invalid YAML"),
         ("{{ keys['/c/bomb'] | from_yaml }}", "aliases expanded"),
@@ -101,6 +103,18 @@ def test_failure_names_its_cause_without_the_value(load, text, cause):
 
 def test_flag_allows_fewer_instances(load):
     assert load("{{ keys | instances('web') | length }}", allows_few_instances=True).render({}) == b"0"
+
+
+@pytest.mark.parametrize(
+    "metadata", ['"\\ud800"', '{"\\udc80": 1}', "[" * 2000 + "]" * 2000], ids=["value", "key", "deep"]
+)
+def test_unusable_metadata_leaves_out_only_its_instance(load, metadata):
+    values = {
+        b"web/a": registration("a:1", {"z": ["é"]}),
+        b"web/b": b'{"Addr": "b:1", "Metadata": %b}' % metadata.encode(),
+    }
+    template = load("{% for i in keys | instances('web') %}{{ i.metadata | to_json }}{% endfor %}")
+    assert template.render(values) == '{"z": ["é"]}'.encode()
 
 
 def test_each_skipped_instance_is_logged_once(load, warnings):
