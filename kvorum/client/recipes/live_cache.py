@@ -7,6 +7,7 @@ of modification is when the keys were last known to be current.
 from __future__ import annotations
 
 import asyncio
+import base64
 import errno
 import json
 import os
@@ -21,7 +22,7 @@ from kvorum.base.runtime.durable_files import write_durably
 from kvorum.client import values
 from kvorum.client.core import Core
 from kvorum.client.recipes.contents import LiveSnapshot
-from kvorum.client.settings import TLS, log
+from kvorum.client.settings import TLS, Settings, log
 from kvorum.pb import rpc_pb2 as rpc
 
 MAGIC: Final = b"kvorum live cache 1\n"
@@ -54,9 +55,21 @@ class Cached(NamedTuple):
 def origin_of(core: Core, key_range: tuple[bytes, bytes]) -> Origin:
     settings = core.settings
     watched = core.rewrite_watch_request(rpc.WatchCreateRequest(key=key_range[0], range_end=key_range[1]))
-    selectors = [watched.key.hex(), watched.range_end.hex(), settings.keyspace or "", settings.credentials.user or ""]
+    selectors = [watched.key.hex(), watched.range_end.hex(), settings.keyspace or "", _user_of(settings)]
     endpoints = [endpoint.address for endpoint in settings.given_endpoints]
     return Origin([*selectors, _certificate_names(settings.tls)], endpoints)
+
+
+def _user_of(settings: Settings) -> str:
+    """The user who logs in, or the one of a fixed token. A renewed JWT has the same; any other token is its own."""
+    credentials = settings.credentials
+    if credentials.user or settings.keyspace or not credentials.token:
+        return credentials.user or ""
+    try:
+        claims = json.loads(base64.urlsafe_b64decode(credentials.token.split(".")[1] + "=="))
+        return str(claims["username"])
+    except ValueError, LookupError, TypeError:
+        return sha256(credentials.token.encode()).hexdigest()
 
 
 def _certificate_names(tls: TLS | None) -> str:

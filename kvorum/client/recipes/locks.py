@@ -22,7 +22,7 @@ from kvorum.client.core import Core
 from kvorum.client.exceptions import EtcdError, LeaseNotFound, LockError, LockLost, NotLeader
 from kvorum.client.interfaces import Deadline, Timeout
 from kvorum.client.interrupts import Undo
-from kvorum.client.leases import AsyncLease
+from kvorum.client.leases import AsyncLease, revoke_before_expiry
 from kvorum.client.operations import Condition, Key, Put, Txn
 from kvorum.client.recipes import protocol
 from kvorum.client.recipes.driver import call_idempotent, first_event, open_within, run_recipe
@@ -196,12 +196,15 @@ class AsyncHold:
         """With an explicit `wait`, it outlasts an outage, and queues again if that has cost it its lease."""
         outlasts_outage = wait is not ...
         deadline = Deadline(None if wait is ... else wait)
+        lapsed: AsyncLease | None = None
         while True:
             lease = tenure.lease
             remaining_s = deadline.remaining_s
             deadline_at = None if remaining_s is None else time.monotonic() + remaining_s
             grant = partial(lease._open, ..., undo)
             await (open_within(self._core, remaining_s, grant) if outlasts_outage else grant())
+            if lapsed is not None:  # A restarted cluster has renewed it, and its key would be ahead in the queue.
+                self._core.cleanup.spawn(revoke_before_expiry(self._core, lapsed.id, lapsed.ttl))
             try:
                 return await lease._while_alive(partial(run_recipe, self._core, self._steps(lease.id), deadline_at))
             except LeaseNotFound:
@@ -209,6 +212,7 @@ class AsyncHold:
                     raise LockLost(f"the lease of {self.name!r} was lost while waiting") from None
             except ApiError as error:
                 raise LockLost(f"{error.status.message}: {self.name!r}", error.status.code) from None
+            lapsed = lease
             tenure.lease = self._new_lease()
 
     async def _watch_key(self, entry: QueueEntry, lease: AsyncLease) -> None:

@@ -1,6 +1,8 @@
 """A program can start during an outage: `live` from its cache, and `live` and `register` by waiting."""
 
 import asyncio
+import base64
+import json
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -8,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from kvorum import AsyncClient, Client, LiveSnapshot, LockLost, PermissionDenied, Timeout, Unavailable
+from kvorum.client import leases
 from kvorum.client.recipes import live_cache
 from kvorum.client.recipes.live import AsyncLive
 from kvorum.client.recipes.live_cache import LiveCache, Origin
@@ -45,6 +48,11 @@ def test_cache_is_private_and_used_only_at_its_origin(cache, origin, is_used):
     assert not loaded or (loaded.snapshot.revision == 7 and loaded.age_s >= 99)
 
 
+def jwt(user, expiry):
+    claims = base64.urlsafe_b64encode(json.dumps({"username": user, "exp": expiry}).encode())
+    return f"header.{claims.decode().rstrip('=')}.signature"
+
+
 def test_origin_differs_by_prefix_namespace_keyspace_and_user():
     def origin(prefix=b"a", namespace=b"", **settings):
         with Client("127.0.0.1:1", **settings) as client:
@@ -52,7 +60,9 @@ def test_origin_differs_by_prefix_namespace_keyspace_and_user():
             return tuple(live_cache.origin_of(core, (prefix, b"z")).selectors)
 
     origins = [origin(), origin(b"b"), origin(namespace=b"n/"), origin(keyspace="shop"), origin(user="u", password="p")]
+    origins += [origin(token=token) for token in (jwt("a", 1), jwt("b", 1), "simple.1", "simple.2")]
     assert len(set(origins)) == len(origins) and origin() == origins[0]
+    assert origin(token=jwt("a", 1)) == origin(token=jwt("a", 2))
 
 
 @pytest.mark.parametrize("damage", ["cut", "changed", "empty", "writable"])
@@ -170,5 +180,25 @@ def test_waiter_queues_again_only_with_wait_and_after_its_lease_has_lapsed(db, w
             else:
                 with pytest.raises(LockLost):
                     await waiter
+
+    asyncio.run(main())
+
+
+@pytest.mark.live
+def test_waiter_does_not_queue_behind_its_own_lease_after_a_long_outage(db, monkeypatch):
+    async def give_up(_core, _lease, _ttl):
+        """The outage outlasts the attempts to revoke, and the restarted cluster renews the lease."""
+
+    async def main():
+        async with AsyncClient(db.endpoints, timeout=DEADLINE_S) as client:
+            holder = await client.lock("l", ttl=600).acquire()
+            waiter = asyncio.create_task(client.lock("l", ttl=600, wait=DEADLINE_S).acquire())
+            while not (waiters := (await client.lock_info("l")).waiters):
+                await asyncio.sleep(0.001)
+            with monkeypatch.context() as patch:
+                patch.setattr(leases, "revoke_before_expiry", give_up)
+                client._renewer._on_lapsed(client._renewer._renewals_by_id[waiters[0].lease_id])
+            await holder.release()
+            assert (await waiter).lease_id != waiters[0].lease_id
 
     asyncio.run(main())
