@@ -6,12 +6,20 @@ from types import SimpleNamespace
 
 from kvorum import LiveSnapshot
 from kvorum.client.recipes.rollout import Progress, Tally, digest_of, report_key
+from kvorum.ctl.subcommands.fleet.hooks import HookFailed
 from kvorum.ctl.subcommands.fleet.installation import Installation
 from kvorum.ctl.subcommands.fleet.ownership import Ownership
 from kvorum.ctl.subcommands.fleet.renderer import Pace, Renderer
 from kvorum.ctl.subcommands.fleet.targets import ITSELF, FileTarget
 from kvorum.tools.log import Log
-from tests.kvorum.ctl.subcommands.fleet.test_installation import RecordedHook
+
+
+class Reload:
+    fails = False
+
+    async def run(self):
+        if self.fails:
+            raise HookFailed("rejected")
 
 
 def test_deleting_a_key_whose_reload_has_failed_arrives_only_with_a_reload(tmp_path):
@@ -20,7 +28,7 @@ def test_deleting_a_key_whose_reload_has_failed_arrives_only_with_a_reload(tmp_p
         prefix=b"/c/", is_opening=False, is_from_cache=False, snapshot=lambda: LiveSnapshot(dict(items), 1)
     )
     target = FileTarget(tmp_path / "file", Ownership())
-    reload = RecordedHook()
+    reload = Reload()
 
     async def progress_with(renderer, keys, *, reload_fails):
         items.clear()
