@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
-from kvorum.ctl.subcommands.load.pages import table
+from kvorum.ctl.html_pages import table
 from kvorum.locust.report import format_ms
 from kvorum.locust.search import Step, latest
 from kvorum.locust.steps import COLUMNS, cells, step_name

@@ -32,7 +32,7 @@ from locust.runners import STATE_SPAWNING, MasterRunner, WorkerRunner
 
 from kvorum.base.cli.commands import CommandFailed, print_error
 from kvorum.base.durations import parse_duration_ns
-from kvorum.ctl.subcommands.load.pages import page
+from kvorum.ctl.html_pages import page
 from kvorum.locust.catalog import DEFAULT_PREFIX, FINE_PERCENTILES, RESULT_OPTIONS
 from kvorum.locust.charts import operations_html, steps_html
 from kvorum.locust.coordinator import INTERRUPTED_PEER_TIMEOUT_S, Coordinator

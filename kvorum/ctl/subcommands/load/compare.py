@@ -16,9 +16,10 @@ from typing import Any, Final, NamedTuple
 from kvorum import __version__
 from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS, CommandFailed
 from kvorum.base.cli.help import align_columns
+from kvorum.ctl.html_pages import page
 from kvorum.ctl.session import Session
-from kvorum.ctl.subcommands.load import pages
 from kvorum.ctl.subcommands.load.comparison import MIN_PAIRS, Pair, Ratio, Round, Row, Verdict, ratios_of, verdict_of
+from kvorum.ctl.subcommands.load.ratio_chart import ratio_cells, ratios_html
 from kvorum.locust.catalog import FINE_PERCENTILES
 from kvorum.tools.scrape import Sample, http_context, read_metrics, sum_series
 
@@ -101,11 +102,11 @@ class Comparison:
             self._warnings[f"Warning: the targets' CPU per call is not compared, because {cause}."] = None
         headline = f"{self._scenario}: {outcome}"
         legend = f"Each ratio is of {self._targets[0].name} over {self._targets[1].name}."
-        body = pages.ratios_html(ratios, self._max_slowdown)
-        report.write_text(pages.page(headline, [legend, *self._warnings], body), encoding="utf-8")
+        body = ratios_html(ratios, self._max_slowdown)
+        report.write_text(page(headline, [legend, *self._warnings], body), encoding="utf-8")
         if figures is not None:
             figures.write_text(json.dumps(self._figures(headline, verdict, ratios, versions, options), indent=1))
-        rows = [(name, f"{mean}  ({low} to {high})") for name, mean, low, high in map(pages.ratio_cells, ratios)]
+        rows = [(name, f"{mean}  ({low} to {high})") for name, mean, low, high in map(ratio_cells, ratios)]
         print(legend, align_columns(rows), *self._warnings, f"Report: {report}", headline, sep="\n", file=sys.stderr)
         return code
 
