@@ -1,6 +1,6 @@
 """Parses and validates the proxy's --namespaces-file, which defines each tenant's clients, keys and limits.
 
-docs/prefix-tenants.md and docs/keyspaces.md describe the fields.
+docs/prefix-tenants.md and docs/keyspace-routing.md describe the fields.
 """
 
 from __future__ import annotations
