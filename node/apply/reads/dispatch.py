@@ -337,7 +337,9 @@ class ReadDispatcher(SlicedReads):
                 self._outbox.fail(front, sequence, *errors.CANCELED)
             elif user and not keyspace.users.advance_merge(caller := _caller_of(user, flags)):
                 record = (data[offset:end], 0, *queued[2:])
-                self._wait_for_merge(keyspace, caller, front, sequence, partial(self._serve_in_turn, front, record))
+                passes_writes = not read_waits_for(op, flags, body) & ops.QUEUE
+                serve = partial(self._serve_as_new if passes_writes else self._serve_in_turn, front, record)
+                self._wait_for_merge(keyspace, caller, front, sequence, serve, passes_writes=passes_writes)
             else:
                 self._serve_read(front, queued, sequence, op, flags, user, body, batch)
             offset = end
@@ -454,6 +456,11 @@ class ReadDispatcher(SlicedReads):
     def _serve_in_turn(self, front: Requester, record: QueuedFrame) -> None:
         self._reply_bytes = 0
         self._serve_frame(front, record, inf, has_turn=True)
+
+    def _serve_as_new(self, front: Requester, record: QueuedFrame) -> None:
+        """Serves a read outside its keyspace's turn, so it still waits for the parked requests that it depends on."""
+        self._reply_bytes = 0
+        self._serve_frame(front, record, inf)
 
     # handlers
 

@@ -206,9 +206,19 @@ class SlicedReads:
             self._outbox.fail(front, sequence, *REQUEST_TOO_MANY_REQUESTS)
 
     def _wait_for_merge(
-        self, keyspace: KeyspaceMachine, caller: bytes, front: Requester, sequence: int, serve: Callable[[], object]
+        self,
+        keyspace: KeyspaceMachine,
+        caller: bytes,
+        front: Requester,
+        sequence: int,
+        serve: Callable[[], object],
+        *,
+        passes_writes: bool,
     ) -> None:
-        """Calls `serve` once the caller's roles are merged, which takes steps if they have many permissions."""
+        """Calls `serve` once the caller's roles are merged, which takes steps if they have many permissions.
+
+        With `passes_writes`, as for a keep-alive, that can be while a write is partly applied.
+        """
 
         def task() -> Generator[bool]:
             yield from _merge_roles(keyspace, caller)
@@ -218,7 +228,8 @@ class SlicedReads:
             serve()
 
         if self.backlog.count(keyspace) < MAX_READS:
-            self.backlog.add_long(keyspace, self._accept(front, sequence, task()))
+            add = self.backlog.add_sender if passes_writes else self.backlog.add_long
+            add(keyspace, self._accept(front, sequence, task()))
         else:
             self._outbox.fail(front, sequence, *REQUEST_TOO_MANY_REQUESTS)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import batched, chain
@@ -99,32 +100,43 @@ class _Merge:
     version: int
     """The number of role changes before the merge began."""
     result: Permissions | Steps[Permissions]
+    used_at: int
+    """The auth revision at its last use."""
 
 
 class RoleSets:
     """The merged role sets of a keyspace, and the merges in progress.
 
     A change of a role only outdates its sets. Each is replaced at its next use, since freeing all would be a long step.
+    A new set replaces one that nobody has used at this auth revision, so that those of former users do not accumulate.
     """
 
     __slots__ = ("_awaited", "_changed_at", "_merges", "_version")
 
     def __init__(self) -> None:
-        self._merges: dict[RoleSet, _Merge] = {}
+        self._merges: OrderedDict[RoleSet, _Merge] = OrderedDict()  # the least recently used first
         self._awaited: set[RoleSet] = set()
         self._changed_at: dict[str, int] = {}
         self._version = 0
 
     def advance(
-        self, role_set: RoleSet, begin: Callable[[RoleSet], Steps[Permissions]], on_evicted: Callable[[], None]
+        self,
+        role_set: RoleSet,
+        auth_revision: int,
+        begin: Callable[[RoleSet], Steps[Permissions]],
+        on_evicted: Callable[[], None],
     ) -> Permissions | None:
         """Returns the set's permissions, or None after a step of their merge that was not the last."""
         current = self._merges.get(role_set)
+        if current is None:
+            self._evict_unused(auth_revision)
         if current is None and len(self._merges) >= MAX_ROLE_SETS:
             self._evict_oldest()
             on_evicted()
         if current is None or self._is_outdated(role_set, current):
-            current = self._merges[role_set] = _Merge(self._version, begin(role_set))
+            current = self._merges[role_set] = _Merge(self._version, begin(role_set), auth_revision)
+        current.used_at = auth_revision
+        self._merges.move_to_end(role_set)
         if not isinstance(current.result, Permissions):
             merged = steps.advance(current.result)
             if merged is None:
@@ -138,6 +150,12 @@ class RoleSets:
         if current.version == self._version:
             return False
         return any(self._changed_at.get(role, 0) > current.version for role in role_set.roles)
+
+    def _evict_unused(self, auth_revision: int) -> None:
+        """No cached caller refers to such a set, because a new auth revision empties that cache."""
+        oldest = next((role_set for role_set in self._merges if role_set not in self._awaited), None)
+        if oldest is not None and self._merges[oldest].used_at != auth_revision:
+            del self._merges[oldest]
 
     def _evict_oldest(self) -> None:
         oldest = next(iter(self._merges))
@@ -156,8 +174,9 @@ class RoleSets:
         self._version += 1
         self._changed_at[role] = self._version
         for role_set, permissions in merged:
-            if role_set in self._merges:
-                self._merges[role_set] = _Merge(self._version, permissions)
+            if (current := self._merges.get(role_set)) is not None:
+                current.version = self._version
+                current.result = permissions
 
     def on_role_deleted(self, role: str) -> None:
         """No user has the role any longer, and a new role of that name outdates its sets."""

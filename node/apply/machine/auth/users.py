@@ -209,7 +209,7 @@ class AuthStore:
     def _advance_role_set(self, role_names: tuple[str, ...], name: str) -> Permissions | None:
         templates = sum(len(self._per_user_of(self._roles[role])) for role in role_names if role in self._roles)
         role_set = RoleSet.for_caller(role_names, name, templates)
-        return self._role_sets.advance(role_set, self._merge_roles, self._permissions.invalidate)
+        return self._role_sets.advance(role_set, self.revision, self._merge_roles, self._permissions.invalidate)
 
     def _merge_roles(self, role_set: RoleSet, changed: StoredRole | None = None) -> Steps[Permissions]:
         """Begins a merge of the roles as they are now, but with `changed` in place of the role of its name."""

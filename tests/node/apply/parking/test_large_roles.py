@@ -14,7 +14,7 @@ from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.identity_pb2 import GrantPerUserRequest, RevokePerUserRequest
 from kvorum.pb.relay_pb2 import WatchVerdict
 from tests.node.apply.entries import OPS
-from tests.node.apply.parking.member import keyspace_at
+from tests.node.apply.parking.member import keyspace_at, long_txn
 
 PERMISSIONS = 120
 STEP_ROWS = 2
@@ -205,3 +205,35 @@ def test_interrupted_edit_of_a_role_takes_effect_once(member, address, edit):
     assert after != before
     for held in (after.perm, after.per_user):
         assert [permission.key for permission in held] == sorted({permission.key for permission in held})
+
+
+def test_keep_alive_that_needs_a_merge_does_not_wait_for_a_long_write(member, address):
+    member.load(address)
+    member.submit(address, long_txn(100))
+    keyspace = keyspace_at(member, address)
+
+    sequence = LEASE_CALLS["keep-alive"](member, address, b"")
+    while sequence not in member.responses and keyspace.queue is not None:
+        member.run_once()
+
+    assert keyspace.queue is not None
+    assert rpc.LeaseKeepAliveResponse.FromString(member.responses[sequence]).TTL == 1000
+
+
+def test_role_sets_of_deleted_users_are_freed(member, address):
+    for number in range(20):
+        name = f"job{number}"
+        member.call(
+            address,
+            rpc.AuthRoleAddRequest(name=name),
+            rpc.AuthUserAddRequest(name=name, options={"no_password": True}),
+            *(rpc.AuthUserGrantRoleRequest(user=name, role=role) for role in ("large", name)),
+        )
+        for user in (ANN, pack_user(name, 0, AuthMethod.CERTIFICATE)):
+            sequence = member.query(address, Op.RANGE, rpc.RangeRequest(key=b"k1"), user=user)
+            member.settle()
+            assert isinstance(member.responses[sequence], bytes)
+        member.call(address, rpc.AuthUserDeleteRequest(name=name), rpc.AuthRoleDeleteRequest(role=name))
+
+    kept = keyspace_at(member, address).users._role_sets._merges
+    assert [role_set.roles for role_set in kept] == [("large", "second"), ("job19", "large")]
