@@ -5,6 +5,10 @@ from random import Random
 
 import pytest
 
+from kvorum.base.cli.commands import EXIT_BAD_ARGUMENTS
+from kvorum.base.cli.main import run
+from kvorum.ctl.commands import ROOT
+from kvorum.ctl.subcommands.load import loadtest
 from kvorum.ctl.subcommands.load.comparison import Round, Row, Verdict, _t_quantile, ratios_of, verdict_of
 from tests.kvorum.locust.runs import command
 from tests.kvorum.locust.throttle import throttled
@@ -73,3 +77,24 @@ def test_throttled_member_is_slower(kvorum_server, tmp_path, is_tested_slow, sta
     assert test.figures["against"]["versions"][0].startswith("kvorum ")
     assert [ratio["name"] for ratio in test.figures["ratios"]][:2] == ["p50", "CPU per call"]
     assert test.figures["verdict"] in (tmp_path / "r.html").read_text()
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        (["--against="], "--against names no endpoint"),
+        (["--against= "], "--against names no endpoint"),
+        (["--against=,"], "--against names no endpoint"),
+        (["--against=other:1", "--against-keyspace="], "empty string is passed to --against-keyspace"),
+        (["--against=other:1", "--against-cacert="], "empty string is passed to --against-cacert"),
+        (["--against=other:1", "--against-cert=a.crt"], "must both be present"),
+        (["--against=other:1", "--against-key=a.key"], "must both be present"),
+    ],
+)
+def test_mistake_in_the_other_target_is_rejected_before_any_round(options, error, monkeypatch, tmp_path, capsys):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(loadtest, "_compare", lambda *_: pytest.fail("the comparison has begun"))
+    monkeypatch.setattr(loadtest.os, "execve", lambda *_: pytest.fail("a single run has begun"))
+
+    assert run(ROOT, ["loadtest", "mixed_kv", *options]) == EXIT_BAD_ARGUMENTS
+    assert error in capsys.readouterr().err

@@ -86,6 +86,7 @@ def loadtest(invocation: Invocation) -> int:
 
 
 def _check_comparison_flags(flags: ParsedFlags, configured: dict[str, str]) -> None:
+    _check_other_target(flags)
     if not flags["against"]:
         if given := [name for name in (*(flag.name for flag in AGAINST), *_COMPARISON_FLAGS) if name in flags.changed]:
             raise CommandFailed(f"--{given[0]} needs the endpoints of --against", EXIT_BAD_ARGUMENTS)
@@ -100,6 +101,17 @@ def _check_comparison_flags(flags: ParsedFlags, configured: dict[str, str]) -> N
             raise CommandFailed(f"--against cannot be combined with {name}", EXIT_BAD_ARGUMENTS)
     if "figures" in configured and not is_writable(configured["figures"]):
         raise CommandFailed(f"cannot write {configured['figures']}", EXIT_BAD_ARGUMENTS)
+
+
+def _check_other_target(flags: ParsedFlags) -> None:
+    """An empty value is an error, so that an unset shell variable cannot select the default endpoint or keyspace."""
+    if (flags["against"] or "against" in flags.changed) and not any(map(str.strip, flags["against"])):
+        raise CommandFailed("--against names no endpoint", EXIT_BAD_ARGUMENTS)
+    for name in ("against-cacert", "against-cert", "against-key", "against-keyspace"):
+        if name in flags.changed and not flags[name]:
+            raise CommandFailed(f"empty string is passed to --{name} option", EXIT_BAD_ARGUMENTS)
+    if flags["against"] and bool(flags["against-cert"]) != bool(flags["against-key"]):
+        raise CommandFailed("--against-cert and --against-key must both be present or both absent", EXIT_BAD_ARGUMENTS)
 
 
 def _compare(session: Session, name: str, command: list[str], options: list[str], configured: dict[str, str]) -> int:
