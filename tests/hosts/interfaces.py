@@ -29,11 +29,17 @@ OPTIONAL = {
     "processes": "/proc/*/stat /proc/*/status /proc/*/limits /proc/*/cmdline /proc/self/cmdline /proc/net",
     "threads": "/proc/*/task /proc/*/task/* /proc/*/task/*/children",
     "installer": "/proc/*/fd /proc/self/mountinfo /proc/sys/net/ipv4/ip_unprivileged_port_start",
+    "replacing etcd": "os.getpriority /proc/*/exe /proc/*/oom_score_adj",
+    "OOM score": "/proc/self/oom_score_adj",
+    "extended attributes": "os.listxattr os.getxattr os.setxattr os.removexattr",
     "procfs": "/proc /proc/*",
 }
 ALL_OPTIONAL = " ".join(OPTIONAL.values()).split()
 
 OTHER_SYSTEMS = ["os.O_BINARY", "socket.TCP_KEEPALIVE"]
+
+IN_UNITS = ["/proc/1/root$$0"]
+"""Paths in the text of a unit, which only systemd uses."""
 
 BASELINE = {
     "os": "O_APPEND O_CLOEXEC O_CREAT O_DIRECTORY O_EXCL O_NOCTTY O_NONBLOCK O_RDONLY O_RDWR O_TRUNC O_WRONLY "
@@ -42,7 +48,7 @@ BASELINE = {
     "ftruncate getegid geteuid getgroups getpgid getpid getppid kill killpg listdir lseek name open path "
     "pathsep pipe pread pwrite read register_at_fork rename scandir sep set_blocking set_inheritable stat "
     "stat_result strerror sync sysconf uname unlink urandom waitpid walk write "
-    "ST_RDONLY X_OK defpath getgrouplist umask",
+    "ST_RDONLY X_OK defpath getgrouplist umask O_NOFOLLOW fchmod getpgrp tcgetpgrp utime",
     "socket": "AF_INET AF_INET6 AF_UNIX IPPROTO_IPV6 IPPROTO_TCP IPV6_V6ONLY MSG_DONTWAIT MSG_PEEK SHUT_RD "
     "SHUT_RDWR SHUT_WR SOCK_CLOEXEC SOCK_DGRAM SOCK_RAW SOCK_STREAM SOL_SOCKET SocketType "
     "create_connection gaierror getaddrinfo gethostbyaddr gethostbyname gethostname inet_ntoa inet_ntop inet_pton "
@@ -51,12 +57,12 @@ BASELINE = {
     "ssl": "CERT_NONE CERT_REQUIRED MemoryBIO PEM_cert_to_DER_cert PROTOCOL_TLS_CLIENT PROTOCOL_TLS_SERVER "
     "Purpose SSLCertVerificationError SSLContext SSLEOFError SSLError SSLObject SSLSession SSLSocket "
     "SSLWantReadError SSLWantWriteError SSLZeroReturnError TLSVersion cert_time_to_seconds "
-    "OPENSSL_VERSION_INFO get_default_verify_paths",
+    "DER_cert_to_PEM_cert OPENSSL_VERSION_INFO get_default_verify_paths",
     "select": "EPOLLERR EPOLLIN EPOLLOUT EPOLLRDHUP PIPE_BUF POLLIN POLLOUT select",
     "time": "altzone clock_gettime clock_gettime_ns gmtime localtime mktime monotonic monotonic_ns perf_counter "
     "perf_counter_ns process_time sleep strftime strptime time time_ns timezone tzname",
     "termios": "ECHO TCSADRAIN TCSAFLUSH tcgetattr tcsetattr",
     "resource": "RLIMIT_NOFILE RLIM_INFINITY getrlimit",
-    "mmap": "PAGESIZE mmap",
+    "mmap": "ACCESS_READ PAGESIZE mmap",
 }
 """What every Python on Linux has, and the constants of the required calls. Put a name here only if that is certain."""

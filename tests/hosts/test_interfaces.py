@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from kvorum.base.runtime.requirements import GATEWAY, MEMBER, PROXY
-from tests.hosts.interfaces import ALL_OPTIONAL, BASELINE, OTHER_SYSTEMS, REQUIRED
+from tests.hosts.interfaces import ALL_OPTIONAL, BASELINE, IN_UNITS, OTHER_SYSTEMS, REQUIRED
 from tests.hosts.traffic import ROOT, without
 from tests.waiting import DEADLINE_S
 
@@ -36,7 +36,7 @@ def test_source_uses_only_interfaces_in_the_table():
     used = used_interfaces()
     baseline = [f"{module}.{name}" for module, names in BASELINE.items() for name in names.split()]
     assert used >= {"os.RWF_NOWAIT", "termios.TIOCOUTQ", "select.EPOLLRDHUP", "libc.mallopt", "/proc/*/cmdline"}
-    assert not used - {*REQUIRED, *ALL_OPTIONAL, *OTHER_SYSTEMS, *baseline}
+    assert not used - {*REQUIRED, *ALL_OPTIONAL, *OTHER_SYSTEMS, *IN_UNITS, *baseline}
 
 
 @pytest.mark.live

@@ -25,6 +25,24 @@ _ERRORS: Final = "surrogateescape"
 """Bytes that are not UTF-8 pass from a value to the file unchanged."""
 
 
+class _Keys(dict[str, str]):
+    """A key outside the command's prefixes is unknown, so it must not count as absent, and get a default."""
+
+    prefixes: tuple[str, ...] = ()
+
+    def require_followed(self, key: object) -> None:
+        if not (isinstance(key, str) and key.startswith(self.prefixes)):
+            raise ValueError(f"{key!r} is outside the command's prefixes")
+
+    def __contains__(self, key: object) -> bool:
+        self.require_followed(key)
+        return super().__contains__(key)
+
+    def get(self, key: str, default: Any = None, /) -> Any:
+        self.require_followed(key)
+        return super().get(key, default)
+
+
 class _Environment(jinja2.Environment):
     def getitem(self, obj: Any, argument: Any) -> Any:
         """A missing key is an error, even if it has the name of a method, such as `items`."""
@@ -77,7 +95,8 @@ class Template:
     def render(self, values: Mapping[bytes, bytes]) -> bytes:
         """Raises RenderFailed, with the template's line."""
         template = self._load()
-        keys = {key.decode(errors=_ERRORS): values[key].decode(errors=_ERRORS) for key in sorted(values)}
+        keys = _Keys((key.decode(errors=_ERRORS), values[key].decode(errors=_ERRORS)) for key in sorted(values))
+        keys.prefixes = self._prefixes
         known = self._skipped
         self._skipped = {}
         parts = []
@@ -117,6 +136,8 @@ class Template:
 
     def _under(self, keys: Mapping[str, str], prefix: str) -> dict[str, str]:
         """The keys with a prefix, without it."""
+        if isinstance(keys, _Keys) and not any(followed.startswith(prefix) for followed in self._prefixes):
+            keys.require_followed(prefix)
         return {key.removeprefix(prefix): value for key, value in keys.items() if key.startswith(prefix)}
 
     def _instances(self, keys: Mapping[str, str], service: str, min: int = 1) -> list[Instance]:

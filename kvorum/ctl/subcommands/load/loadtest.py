@@ -96,6 +96,7 @@ def _check_comparison_flags(flags: ParsedFlags, configured: dict[str, str]) -> N
         ("the web UI", _interface_options(flags, configured) == ["--headful"]),
         ("workers on other machines", is_enabled(configured, "master") or is_enabled(configured, "worker")),
         ("--duration=0", not flags["duration"]),
+        ("--against-password but no --against-user", flags["against-password"] and not flags["against-user"]),
     ):
         if is_set:
             raise CommandFailed(f"--against cannot be combined with {name}", EXIT_BAD_ARGUMENTS)

@@ -179,7 +179,7 @@ class RoleSets:
                 current.result = permissions
 
     def on_role_deleted(self, role: str) -> None:
-        """No user has the role any longer, and a new role of that name outdates its sets."""
+        """No set with the role is requested any longer, and a new role of that name outdates its sets."""
         self._changed_at.pop(role, None)
 
     def clear(self) -> None:

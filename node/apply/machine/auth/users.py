@@ -207,8 +207,9 @@ class AuthStore:
         return shared.for_caller(caller[USER.size :], has_future_revision, self._permissions.charge)
 
     def _advance_role_set(self, role_names: tuple[str, ...], name: str) -> Permissions | None:
-        templates = sum(len(self._per_user_of(self._roles[role])) for role in role_names if role in self._roles)
-        role_set = RoleSet.for_caller(role_names, name, templates)
+        existing = tuple(role for role in role_names if role in self._roles)  # an imported user may list others
+        templates = sum(len(self._per_user_of(self._roles[role])) for role in existing)
+        role_set = RoleSet.for_caller(existing, name, templates)
         return self._role_sets.advance(role_set, self.revision, self._merge_roles, self._permissions.invalidate)
 
     def _merge_roles(self, role_set: RoleSet, changed: StoredRole | None = None) -> Steps[Permissions]:

@@ -22,6 +22,7 @@ from kvorum.tools.source.interfaces import ReplicationError
 from kvorum.tools.source.snapshot_file import SnapshotFile
 from tests.kvorum.tools.replication.world import Process, SimulatedConnection
 from tests.node.apply.entries import normal_entry
+from tests.node.apply.fakes import FRONT, WINDOW_BYTES
 from tests.node.apply.keyspace_member import Member
 
 NAME = "tenant"
@@ -61,6 +62,8 @@ class Cluster(Member):
 
     def reset(self):
         self._start_time = self.time
+        replies = self.shell.links.outlet(FRONT, frames.Kind.REPLIES)
+        replies.on_credit(replies.position + WINDOW_BYTES)  # No front returns credit, which long rounds would use up.
         for entry in self.entries(tombstones=True):
             for action in ("RETIRE", "DELETE"):
                 self.change(ADDRESS.pack(entry.id, ANY_EPOCH), action)

@@ -5,6 +5,7 @@ from pathlib import PurePosixPath
 
 import pytest
 
+from kvorum.ctl.subcommands.fleet import templates
 from kvorum.ctl.subcommands.fleet.failure import RenderFailed
 from kvorum.ctl.subcommands.fleet.templates import Template
 from kvorum.ctl.subcommands.fleet.tree import files_of
@@ -33,6 +34,11 @@ VALUES = {
 }
 
 
+@pytest.fixture(autouse=True)
+def few_nodes(monkeypatch):
+    monkeypatch.setattr(templates, "MAX_YAML_NODES", 1000)
+
+
 @pytest.fixture
 def warnings():
     return []
@@ -54,6 +60,7 @@ def load(tmp_path, warnings):
         ("{{ keys['/c/mode'] }}\n", b"fast\n"),
         ("\ufeff{{ keys['/c/mode'] }}", b"fast"),
         ("{{ keys.get('/c/none', 'slow') }} {{ keys['/c/none'] | default(1) }}", b"slow 1"),
+        ("{{ (keys | under('/') | under('c/hosts/')).a }} {{ '/c/none' in keys }}", b"1 False"),
         ("{{ keys['/c/code'] }}", VALUES[b"/c/code"]),
         ("{{ keys['/c/binary'] }}", VALUES[b"/c/binary"]),
         ("{{ (keys['/c/json'] | from_json).port }}", b"80"),
@@ -90,6 +97,10 @@ def test_template_renders_values_as_text(load, text, expected):
         ("{{ keys['/c/bomb'] | from_yaml }}", "aliases expanded"),
         ("{{ keys | instances('web', min=3) }}", "has 2 instances, and the template requires 3"),
         ("{{ keys | instances('db', min=0) }}", "needs db/ among"),
+        ("{{ keys.get('/d/mode', 'slow') }}", "outside the command's prefixes"),
+        ("{{ keys['/d/mode'] | default('slow') }}", "outside the command's prefixes"),
+        ("{{ '/d/mode' in keys }}", "outside the command's prefixes"),
+        ("{{ keys | under('/d/') }}", "outside the command's prefixes"),
         ("{% include 'missing.j2' %}", "missing.j2"),
         ("\n\n{% if %}", "line 3"),
         ("x".encode("utf-16"), "must be UTF-8"),

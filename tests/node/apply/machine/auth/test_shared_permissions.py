@@ -218,3 +218,13 @@ def test_callers_are_evicted_with_their_role_sets(monkeypatch):
     for name in "abcdefg":
         users.permissions_for(caller_of(name))
         assert len(users._permissions) <= len(users._role_sets._merges) <= 3
+
+
+def test_deleted_role_grants_nothing_to_an_imported_user_that_has_listed_it_twice():
+    source = fleet(grant("agent", "READ", b"k"), rpc.AuthUserAddRequest(name="ann")).export()
+    next(user for user in source.users if user.name == b"ann").roles.extend(["agent", "agent"])
+    users = AuthStore([])
+    users.replace(source)
+    assert users.permissions_for(caller_of("ann")).may_read(b"k")
+    users.execute(rpc.AuthRoleDeleteRequest(role="agent"))
+    assert not users.permissions_for(caller_of("ann")).may_read(b"k")
