@@ -100,8 +100,11 @@ types: $(VENV)/installed-test  ## mypy, strict
 types-portable: $(VENV)/installed-test  ## mypy for the client and kvorumctl on macOS and Windows
 	$(MAKE) --jobs=2 types-on-darwin types-on-win32
 
+# `render` and `register` need POSIX.
+types-on-win32: EXCLUDED = --exclude 'fleet/(installation|ownership|register|render|renderer|targets)\.py'
+
 types-on-%:
-	$(BIN)/mypy --platform $* --cache-dir .mypy_cache/$* -p kvorum.client -p kvorum.ctl -p kvorum.etcd3
+	$(BIN)/mypy --platform $* --cache-dir .mypy_cache/$* $(EXCLUDED) -p kvorum.client -p kvorum.ctl -p kvorum.etcd3
 
 proto: $(VENV)/installed-test  ## regenerate kvorum/pb from proto/
 	$(BIN)/python -m ops.messages

@@ -7,14 +7,11 @@ import os
 import shlex
 import signal
 import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.base.runtime.platforms import signal_process_group
-
-assert sys.platform != "win32"
 
 PLACEHOLDER: Final = "{}"
 

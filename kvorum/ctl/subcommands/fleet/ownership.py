@@ -13,8 +13,6 @@ from typing import Final, NamedTuple
 
 from kvorum.base.runtime.platforms import if_supported
 
-assert sys.platform != "win32"
-
 PRIVATE_FILE: Final = 0o600
 PRIVATE_DIRECTORY: Final = 0o700
 

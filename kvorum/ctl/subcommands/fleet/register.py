@@ -6,7 +6,6 @@ import asyncio
 import json
 import os
 import signal
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -31,8 +30,6 @@ from kvorum.ctl.subcommands.fleet.shell import (
     ttl_of,
     until_signal,
 )
-
-assert sys.platform != "win32"
 
 REJECTION_BACKOFF: Final = Backoff(1.0, 30.0)
 

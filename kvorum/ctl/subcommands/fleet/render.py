@@ -6,7 +6,6 @@ import asyncio
 import os
 import signal
 import socket
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
@@ -43,8 +42,6 @@ from kvorum.ctl.subcommands.fleet.sources import Source
 from kvorum.ctl.subcommands.fleet.targets import ITSELF, DirectoryTarget, FileTarget, Target
 from kvorum.ctl.subcommands.fleet.tree import Files, files_of
 from kvorum.tools.tasks import gather_or_cancel
-
-assert sys.platform != "win32"
 
 START_LIMIT_S: Final = 10.0
 """During an outage without a cache, systemd is told after this time that the command has started."""

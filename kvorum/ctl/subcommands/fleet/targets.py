@@ -12,7 +12,6 @@ import fcntl
 import os
 import shutil
 import stat
-import sys
 from abc import ABC, abstractmethod
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
@@ -21,8 +20,6 @@ from typing import Final
 from kvorum.base.runtime.durable_files import sync_entry
 from kvorum.ctl.subcommands.fleet.ownership import PRIVATE_DIRECTORY, PRIVATE_FILE, Ownership
 from kvorum.ctl.subcommands.fleet.tree import Files
-
-assert sys.platform != "win32"
 
 ITSELF: Final = PurePosixPath()
 """The relative path of a target that is a single file."""
