@@ -25,6 +25,9 @@ HistorySteps = Generator[None, None, tuple[list[Event], int]]
 
 STEP_ROWS: Final = 2048
 
+STEP_BYTES: Final = 4 << 20
+"""Of the values that one step loads."""
+
 LOOKUP_ROWS: Final = 4
 """Looking up a value counts as this many rows of a step."""
 
@@ -263,6 +266,7 @@ def load_previous(events: list[Event], view: HistoryView) -> Generator[None]:
 def _load(events: list[Event], view: HistoryView, field: Literal[2, 3]) -> Generator[None]:
     values = ((changes, position, change[field]) for _, changes in events for position, change in enumerate(changes))
     count = max(1, STEP_ROWS // LOOKUP_ROWS)
+    loaded_bytes = 0
     while True:
         batch = list(islice(values, count))
         pointers = [
@@ -271,6 +275,10 @@ def _load(events: list[Event], view: HistoryView, field: Literal[2, 3]) -> Gener
         for (changes, position, _), loaded in zip(pointers, load_all(map(itemgetter(2), pointers), view), strict=True):
             is_delete, key, kv, prev = changes[position]
             changes[position] = (is_delete, key, loaded, prev) if field == 2 else (is_delete, key, kv, loaded)
+            loaded_bytes += len(loaded)
+            if loaded_bytes >= STEP_BYTES:
+                loaded_bytes = 0
+                yield
         if len(batch) < count:
             return
         yield

@@ -63,3 +63,16 @@ def test_step_of_a_catch_up_looks_up_few_previous_values(tmp_path, monkeypatch):
     assert sum(lookups) == 2 * KEYS
     per_step = [after - before for before, after in pairwise([0, *totals, sum(lookups)])]
     assert max(per_step) <= 2 * STEP_ROWS // history.LOOKUP_ROWS
+
+
+def test_step_of_a_catch_up_loads_few_large_previous_values(tmp_path, monkeypatch):
+    with closing(MeasuredMember(tmp_path)) as member:
+        actions.keys(member, count=8, value_bytes=300 << 10, leased=False, shape=(1,))
+        actions.delete(member, span="all", prev_kv=False, caller="root")
+        monkeypatch.setattr(history, "STEP_BYTES", 500 << 10)
+        store = member.tenant.store
+        loads = []
+        record_sizes(monkeypatch, HistoryView, "get_many", loads, lambda _view, rows: len(rows))
+        totals = [sum(loads) for _ in store.history_steps(store.revision, max_rows=1, max_bytes=1, want_prev=True)]
+    assert sum(loads) == 8
+    assert max(after - before for before, after in pairwise([0, *totals, sum(loads)])) <= 2
