@@ -16,6 +16,7 @@ from kvorum.node.apply.mvcc.past import PastVersions
 from kvorum.node.apply.mvcc.pointers import POINTER, encode_pointer, kv_size, load_all
 from kvorum.node.apply.mvcc.rows import TOMBSTONE_ROW_BYTES, history_lower_bound, main_revision_of
 from kvorum.node.apply.mvcc.state import Change, Event
+from kvorum.node.apply.mvcc.steps import ROW_BYTES
 from kvorum.node.links.events import Oversized
 
 # [start, end) of keys, end None when open.
@@ -165,6 +166,7 @@ def read_history(
     revision = 0
     rows = 0
     size_bytes = revision_at_bytes = 0
+    scanned_bytes = 0  # also of the rows outside the ranges
     puts: dict[int, LargePut] = {}
     has_own_views = max_rows <= STEP_ROWS and large_puts.first_from(from_revision) is not None
     if has_own_views:  # a slice of one step need not read the known large puts
@@ -185,7 +187,8 @@ def read_history(
             revision = main
             revision_at_bytes = size_bytes
         rows += 1
-        if (work := rows + LOOKUP_ROWS * previous.lookups) >= yielded_at + STEP_ROWS:
+        scanned_bytes += len(kv)
+        if (work := rows + LOOKUP_ROWS * previous.lookups + scanned_bytes // ROW_BYTES) >= yielded_at + STEP_ROWS:
             yielded_at = work
             yield
         put = puts.get(main) if puts else None

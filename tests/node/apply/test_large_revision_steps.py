@@ -76,3 +76,17 @@ def test_step_of_a_catch_up_loads_few_large_previous_values(tmp_path, monkeypatc
         totals = [sum(loads) for _ in store.history_steps(store.revision, max_rows=1, max_bytes=1, want_prev=True)]
     assert sum(loads) == 8
     assert max(after - before for before, after in pairwise([0, *totals, sum(loads)])) <= 2
+
+
+def test_step_of_a_catch_up_passes_few_large_values_of_other_keys(tmp_path, monkeypatch):
+    with closing(MeasuredMember(tmp_path)) as member:
+        actions.keys(member, count=8, value_bytes=300 << 10, leased=False, shape=(1,))
+        member.reopen()
+        monkeypatch.setattr(history, "STEP_ROWS", (500 << 10) // steps.ROW_BYTES)
+        passed = []
+        record_sizes(monkeypatch, history, "key_of", passed, lambda _row: 1)
+        other = history.KeyRanges([(b"other", b"otherwise")])
+        reading = member.tenant.store.history_steps(2, max_rows=1000, max_bytes=1 << 20, ranges=other)
+        totals = [sum(passed) for _ in reading]
+    assert sum(passed) == 8
+    assert max(after - before for before, after in pairwise([0, *totals, sum(passed)])) <= 2
