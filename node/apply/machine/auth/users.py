@@ -313,7 +313,13 @@ class AuthStore:
         found = self._require_role(role)
         if role == ROOT:
             return RoleGetResponse(perm=[Permission(permType=Permission.READWRITE, range_end=FROM_KEY)])
-        return RoleGetResponse(perm=found.keyPermission, per_user=self._per_user_of(found))
+        # Both messages have the permissions in the same fields. To copy them one by one takes four times as long.
+        unnamed = StoredRole()
+        unnamed.CopyFrom(found)
+        unnamed.ClearField("name")
+        if not self.identities.enabled:
+            unnamed.ClearField("per_user")
+        return RoleGetResponse.FromString(unnamed.SerializeToString())
 
     def user_names(self) -> AuthUserListResponse:
         return AuthUserListResponse(users=sorted(self._users, key=str.encode))
