@@ -17,7 +17,7 @@ from kvorum.node.apply.mvcc.past import PastScan, Pinned, ReversePastScan
 from kvorum.node.apply.mvcc.pointers import encode_pointer, kv_size, load_all
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.mvcc.state import MvccState, Pin
-from kvorum.node.links.references import held_bytes_of
+from kvorum.node.links.references import References, held_bytes_of
 from kvorum.pb.mvcc_pb2 import KeyValue
 
 PIECE_BYTES: Final = 256 << 10
@@ -51,12 +51,13 @@ def join(pieces: Pieces) -> bytes:
 
 def is_small(pieces: Pieces) -> bool:
     """Whether the response is sent as one message between processes."""
-    return sum(map(len, pieces)) <= LARGE_REPLY_BYTES and Span not in map(type, pieces)
+    return Span not in map(type, pieces) and sum(map(len, pieces)) <= LARGE_REPLY_BYTES
 
 
 def held_bytes(pieces: Pieces) -> int:
-    """The memory that the pieces take."""
-    return sum(held_bytes_of(piece) for piece in pieces if not isinstance(piece, Span))
+    """The memory that the pieces take. A nested transaction has tens of thousands, so it avoids a call for each."""
+    in_memory = [piece for piece in pieces if type(piece) is not Span]
+    return sum(map(held_bytes_of if References in map(type, in_memory) else len, in_memory))
 
 
 def repeated_field_bytes(sizes: list[int]) -> int:

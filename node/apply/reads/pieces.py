@@ -73,7 +73,7 @@ class PieceSender:
         """Empties `pieces`. Data beyond `free_bytes` does not wait for the client, because only the front can make
         further reads wait for its memory."""
         size_bytes, held = sum(map(len, pieces)), held_bytes(pieces)
-        pinned = min((piece.pin.revision for piece in pieces if isinstance(piece, Span)), default=None)
+        pinned = min([piece.pin.revision for piece in pieces if type(piece) is Span], default=None)
         allowed_bytes = CREDIT_WINDOW * CREDIT_BYTES + (held if held > self.free_bytes else 0)
         self._responses[front, sequence] = _Response(
             keyspace, _in_even_pieces(deque(pieces)), size_bytes, held, pinned, allowed_bytes

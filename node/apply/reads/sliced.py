@@ -184,7 +184,8 @@ class SlicedReads:
                 continue
             if pieces is None:
                 self._outbox.fail(front, sequence, *DELETED_WHILE_PARKED)
-            elif sum(map(len, pieces)) > LARGE_REPLY_BYTES or not is_small(pieces):
+            elif not is_small(pieces):
+                yield True  # the last step has joined all pieces, and the next measures them
                 self.send_long_reply(keyspace, front, sequence, pieces)
             else:
                 self._outbox.reply(front, sequence, b"".join(pieces))
