@@ -1,4 +1,4 @@
-"""The entry points of `render` and `register`, whose modules need POSIX even to be imported."""
+"""The entry points of `render` and `register`, which need POSIX."""
 
 import sys
 

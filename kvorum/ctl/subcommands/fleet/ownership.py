@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import grp
 import os
-import pwd
 import re
 import stat
 import sys
@@ -30,6 +28,9 @@ class Ownership(NamedTuple):
     @classmethod
     def parse(cls, mode: str, owner: str) -> Ownership:
         """Raises ValueError."""
+        import grp  # Windows lacks both
+        import pwd
+
         if mode and not re.fullmatch(r"0?[0-7]{3}", mode):
             raise ValueError(f'--mode must be octal, such as 0644, not "{mode}"')
         user, _, group = owner.partition(":")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import signal
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -14,7 +13,7 @@ from typing import Any, Final, NoReturn
 from kvorum import EtcdError
 from kvorum.base.backoff import Backoff
 from kvorum.base.cli.commands import CommandFailed, Invocation, format_os_error
-from kvorum.base.runtime.platforms import signal_handler
+from kvorum.base.runtime.platforms import known_signals, signal_handler
 from kvorum.client.recipes.registration import AsyncRegistration
 from kvorum.client.recipes.rollout import MAX_ERROR_CHARACTERS, printable
 from kvorum.ctl.session import Session, argument_bytes, to_command_error
@@ -33,8 +32,8 @@ from kvorum.ctl.subcommands.fleet.shell import (
 
 REJECTION_BACKOFF: Final = Backoff(1.0, 30.0)
 
-FORWARDED: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-_FROM_TERMINAL: Final = (signal.SIGINT, signal.SIGQUIT)
+FORWARDED: Final = known_signals("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2")
+_FROM_TERMINAL: Final = known_signals("SIGINT", "SIGQUIT")
 
 EXIT_CANNOT_RUN: Final = 126
 EXIT_NOT_FOUND: Final = 127

@@ -8,7 +8,6 @@ in there, so that a single rename replaces it as it does a file.
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 import shutil
 import stat
@@ -54,6 +53,8 @@ class Target(ABC):
 
     def lock(self) -> None:
         """Excludes other renderers of this target until `unlock`, or the end of the process."""
+        import fcntl  # Windows lacks it
+
         with suppress(FileExistsError):
             self.work_directory.mkdir(PRIVATE_DIRECTORY)
             sync_entry(self.work_directory)
