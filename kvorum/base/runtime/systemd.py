@@ -1,9 +1,13 @@
 """Notifies systemd of readiness and shutdown (sd_notify(3), behaviour S54)."""
 
+from __future__ import annotations
+
 import socket
 from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
-from kvorum.base.telemetry.log import Logger
+if TYPE_CHECKING:
+    from kvorum.base.telemetry.log import Logger
 
 
 def notify_ready(environ: Mapping[str, str], log: Logger) -> None:
