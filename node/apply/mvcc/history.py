@@ -178,7 +178,9 @@ def read_history(
         main = main_revision_of(row)
         if main != revision:
             if changes:
-                events.append(_event(revision, changes, compacted_revision))
+                if revision == compacted_revision:
+                    changes = yield from _last_change_per_key(changes)
+                events.append((revision, changes))
                 changes = []
             if rows >= max_rows or size_bytes >= max_bytes or (yielded_at and has_own_views):
                 to_revision = revision
@@ -213,14 +215,14 @@ def read_history(
         if yielded_at:  # a compaction may have deleted the following rows meanwhile
             to_revision = revision
     if changes:
-        events.append(_event(revision, changes, compacted_revision))
+        if revision == compacted_revision:
+            changes = yield from _last_change_per_key(changes)
+        events.append((revision, changes))
     if (want_prev or puts) and not want_pointers:
         yield from load_values(events, previous.versions.view)
+    if rows > 4 * STEP_ROWS:
+        yield  # freeing the previous values of so many rows is a step of its own
     return events, to_revision
-
-
-def _event(revision: int, changes: list[Change], compacted_revision: int) -> Event:
-    return revision, changes if revision != compacted_revision else _last_change_per_key(changes)
 
 
 def _scan_around(
@@ -287,7 +289,18 @@ def _load(events: list[Event], view: HistoryView, field: Literal[2, 3]) -> Gener
         yield
 
 
-def _last_change_per_key(changes: list[Change]) -> list[Change]:
-    """The changes that survive a compaction at their revision, whether or not it has deleted its rows yet."""
-    last = {change[1]: position for position, change in enumerate(changes)}
-    return [change for position, change in enumerate(changes) if last[change[1]] == position]
+def _last_change_per_key(changes: list[Change]) -> Generator[None, None, list[Change]]:
+    """The changes that survive a compaction at their revision, whether or not it has deleted its rows yet.
+
+    It yields only for a revision whose reading has yielded too.
+    """
+    later_keys: set[bytes] = set()
+    surviving = []
+    for count, change in enumerate(reversed(changes), 1):
+        if change[1] not in later_keys:
+            later_keys.add(change[1])
+            surviving.append(change)
+        if not count % STEP_ROWS:
+            yield
+    surviving.reverse()
+    return surviving

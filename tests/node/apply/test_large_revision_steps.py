@@ -90,3 +90,10 @@ def test_step_of_a_catch_up_passes_few_large_values_of_other_keys(tmp_path, monk
         totals = [sum(passed) for _ in reading]
     assert sum(passed) == 8
     assert max(after - before for before, after in pairwise([0, *totals, sum(passed)])) <= 2
+
+
+def test_changes_of_the_compacted_revision_are_filtered_in_steps(monkeypatch):
+    monkeypatch.setattr(history, "STEP_ROWS", STEP_ROWS)
+    changes = [(False, b"%d" % (number % 50), b"%d" % number, None) for number in range(100)]
+    assert len(list(history._last_change_per_key(changes))) == len(changes) // STEP_ROWS
+    assert steps.run_to_end(history._last_change_per_key(changes)) == changes[50:]
