@@ -8,7 +8,7 @@ ALL_FORMATS: Final = ("simple", "json", "fields", "table", "protobuf")
 PRETTY: Final = "pretty"
 """The format `simple` for people: with aligned columns, and on a terminal with colours, prompts and progress bars."""
 DEFAULT_KEYSPACE: Final = "-"
-"""Selects only the default keyspace, in the commands that would otherwise cover all."""
+"""The default keyspace's name in a cluster file, and in the commands that would otherwise cover all keyspaces."""
 GLOBAL_FLAGS: Final = (
     Flag("endpoints", STRINGS, ("127.0.0.1:2379",), "Comma-separated gRPC endpoints of the cluster."),
     text(

@@ -166,7 +166,7 @@ def test_locks_and_campaigns_wait_for_the_cluster_only_if_asked():
 @pytest.mark.parametrize(("wait", "has_lapsed"), [(None, True), (DEADLINE_S, True), (..., True), (None, False)])
 def test_waiter_queues_again_only_with_wait_and_after_its_lease_has_lapsed(db, wait, has_lapsed):
     async def main():
-        async with AsyncClient(db.endpoints, timeout=DEADLINE_S) as client:
+        async with asyncio.timeout(DEADLINE_S), AsyncClient(db.endpoints, timeout=DEADLINE_S) as client:
             holder = await client.lock("l", ttl=600).acquire()
             waiter = asyncio.create_task(client.lock("l", ttl=600, wait=wait).acquire())
             while not (waiters := (await client.lock_info("l")).waiters):
@@ -190,7 +190,7 @@ def test_waiter_does_not_queue_behind_its_own_lease_after_a_long_outage(db, monk
         """The outage outlasts the attempts to revoke, and the restarted cluster renews the lease."""
 
     async def main():
-        async with AsyncClient(db.endpoints, timeout=DEADLINE_S) as client:
+        async with asyncio.timeout(DEADLINE_S), AsyncClient(db.endpoints, timeout=DEADLINE_S) as client:
             holder = await client.lock("l", ttl=600).acquire()
             waiter = asyncio.create_task(client.lock("l", ttl=600, wait=DEADLINE_S).acquire())
             while not (waiters := (await client.lock_info("l")).waiters):

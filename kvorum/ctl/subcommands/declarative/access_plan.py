@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.base.quoting import quoted
 from kvorum.ctl.admin.accounts import ROOT, Scope, User, union
+from kvorum.ctl.flags import DEFAULT_KEYSPACE
 from kvorum.ctl.subcommands.declarative.deletion_plan import DeletionPlanner
 from kvorum.ctl.subcommands.declarative.model import (
-    DEFAULT_KEYSPACE,
     AddRole,
     AddUser,
     Change,

@@ -6,7 +6,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from kvorum.ctl.subcommands.declarative.model import DEFAULT_KEYSPACE, Declaration, Plan, Server, State
+from kvorum.ctl.flags import DEFAULT_KEYSPACE
+from kvorum.ctl.subcommands.declarative.model import Declaration, Plan, Server, State
 
 MASS_REMOVAL: Final = 5
 """A prune that removes this many users or roles, and more than half of them, needs confirmation."""

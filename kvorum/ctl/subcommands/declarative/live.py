@@ -27,6 +27,7 @@ from kvorum.client.retry_loop import FAIL_FAST, LONG_JOB, with_retries
 from kvorum.client.values import Keyspace, KeyspaceSettings
 from kvorum.ctl import long_jobs
 from kvorum.ctl.admin.accounts import Scope, User, permissions_of
+from kvorum.ctl.flags import DEFAULT_KEYSPACE
 from kvorum.ctl.subcommands.declarative import model
 from kvorum.ctl.subcommands.declarative.model import Plan, Server, State, Step
 from kvorum.errors import Code
@@ -96,7 +97,7 @@ class LiveCluster:
         )
         if usage is None:
             return state
-        keyspace_name = None if usage.namespace else usage.keyspace or model.DEFAULT_KEYSPACE
+        keyspace_name = None if usage.namespace else usage.keyspace or DEFAULT_KEYSPACE
         return state._replace(server=Server.KEYSPACE, cluster_name=usage.cluster_name, keyspace_name=keyspace_name)
 
     async def _read_user(self, name: str) -> User:

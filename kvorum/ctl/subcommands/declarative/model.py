@@ -11,6 +11,7 @@ from kvorum.base.protocol.limits import DEFAULT_MAX_REQUEST_BYTES
 from kvorum.client.calls.auth import Access
 from kvorum.client.values import Keyspace, KeyspaceSettings
 from kvorum.ctl.admin.accounts import Permissions, RevokedNames, Scope, User
+from kvorum.ctl.flags import DEFAULT_KEYSPACE
 
 
 class InvalidFile(Exception):
@@ -19,10 +20,6 @@ class InvalidFile(Exception):
     def __init__(self, *problems: tuple[int, str]) -> None:
         self.problems = sorted(set(problems))
         super().__init__(*self.problems)
-
-
-DEFAULT_KEYSPACE: Final = "-"
-"""The default keyspace's name in a file."""
 
 
 # The file. None stands for a setting or section that it omits.

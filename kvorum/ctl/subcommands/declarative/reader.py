@@ -26,7 +26,7 @@ from kvorum.client.calls.auth import Access
 from kvorum.client.calls.catalog import with_changes
 from kvorum.client.values import KeyspaceSettings
 from kvorum.ctl.admin.accounts import ROOT, Scope, union
-from kvorum.ctl.flags import SETTINGS, TENANT_SETTINGS
+from kvorum.ctl.flags import DEFAULT_KEYSPACE, SETTINGS, TENANT_SETTINGS
 from kvorum.ctl.setting_values import (
     IDENTITY_FIELDS,
     MODE,
@@ -38,7 +38,6 @@ from kvorum.ctl.setting_values import (
 )
 from kvorum.ctl.slips import name_warnings, value_warning
 from kvorum.ctl.subcommands.declarative.model import (
-    DEFAULT_KEYSPACE,
     Declaration,
     DeclaredName,
     DeclaredRole,

@@ -6,6 +6,7 @@ import os
 import re
 import stat
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -35,8 +36,8 @@ class Ownership(NamedTuple):
             raise ValueError(f'--mode must be octal, such as 0644, not "{mode}"')
         user, _, group = owner.partition(":")
         try:
-            uid = None if not user else int(user) if user.isdecimal() else pwd.getpwnam(user).pw_uid
-            gid = None if not group else int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
+            uid = _id_of(user, lambda name: pwd.getpwnam(name).pw_uid)
+            gid = _id_of(group, lambda name: grp.getgrnam(name).gr_gid)
         except KeyError:
             raise ValueError(f'--owner: this machine has no user or group "{owner}"') from None
         return cls(int(mode, 8) if mode else None, uid, gid)
@@ -47,7 +48,7 @@ class Ownership(NamedTuple):
         return all(value in (None, found) for value, found in zip(wanted, actual, strict=True))
 
     def _mode_for(self, status: os.stat_result) -> int | None:
-        """Whoever may read the files may also enter their directories."""
+        """Returns the mode for a file or directory. Users who may read the files may also enter their directories."""
         if self.mode is None or not stat.S_ISDIR(status.st_mode):
             return self.mode
         readers = self.mode & 0o044
@@ -71,6 +72,13 @@ class Ownership(NamedTuple):
             os.fchown(descriptor, *owner)
         mode = self._mode_for(new)
         os.fchmod(descriptor, kept_mode if mode is None else mode)
+
+
+def _id_of(text: str, look_up: Callable[[str], int]) -> int | None:
+    """Returns the ID for a number or a name, or None for empty text. Raises KeyError."""
+    if not text:
+        return None
+    return int(text) if text.isdecimal() else look_up(text)
 
 
 def _copy_access_attributes(replaced: Path, descriptor: int) -> None:

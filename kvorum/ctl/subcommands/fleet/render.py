@@ -44,7 +44,7 @@ from kvorum.ctl.subcommands.fleet.tree import Files, files_of
 from kvorum.tools.tasks import gather_or_cancel
 
 START_LIMIT_S: Final = 10.0
-"""During an outage without a cache, systemd is told after this time that the command has started."""
+"""During an outage without a cache, the command reports readiness to systemd after this time."""
 
 _ONLY_WHILE_RUNNING: Final = ("report", "splay", "delay")
 _ONLY_WITH_REPORT: Final = ("agent", "ttl")

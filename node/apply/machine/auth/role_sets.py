@@ -108,7 +108,7 @@ class RoleSets:
     """The merged role sets of a keyspace, and the merges in progress.
 
     A change of a role only outdates its sets. Each is replaced at its next use, since freeing all would be a long step.
-    A new set replaces one that nobody has used at this auth revision, so that those of former users do not accumulate.
+    A new set replaces one that is unused at this auth revision, so that those of former users do not accumulate.
     """
 
     __slots__ = ("_awaited", "_changed_at", "_merges", "_version")

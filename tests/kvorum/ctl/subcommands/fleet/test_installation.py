@@ -244,8 +244,7 @@ def test_hook_does_not_wait_for_a_daemon_that_it_has_started(tmp_path):
 def test_hook_that_times_out_is_killed_with_its_children(tmp_path):
     async def time_out_once_started():
         running = asyncio.create_task(Hook(f"sleep 600 & echo $! > {tmp_path}/pid; wait", 1000).run())
-        while not (tmp_path / "pid").exists() or not (tmp_path / "pid").read_text():
-            await asyncio.sleep(0.01)
+        await asyncio.to_thread(wait_for, lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text())
         loop = asyncio.get_running_loop()
         real_time = loop.time
         loop.time = lambda: real_time() + 1000
