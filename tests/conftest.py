@@ -32,9 +32,11 @@ if sys.dont_write_bytecode:
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     os.environ["PYTHONPYCACHEPREFIX"] = str(BUILD_CACHE_DIR)
 
-# A shell starts background jobs with SIGINT ignored, and the programs that tests interrupt would inherit that.
-if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-    signal.signal(signal.SIGINT, signal.default_int_handler)
+# A shell starts background jobs with SIGINT and SIGQUIT ignored, and nohup adds SIGHUP. The programs that tests signal
+# would inherit that. They do not inherit a handler.
+for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP):
+    if signal.getsignal(number) is signal.SIG_IGN:
+        signal.signal(number, signal.default_int_handler if number == signal.SIGINT else lambda *_: None)
 
 GC_THRESHOLD = 50_000
 """Allocations between garbage collections. With Python's 700, simulations spend much of their time collecting."""

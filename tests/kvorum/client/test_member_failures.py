@@ -306,10 +306,18 @@ threading.Thread(target=lambda: list(watch), daemon=True).start()
 
 
 def test_ctrl_c_interrupts_a_watch_and_leaves_the_client_usable(address):
+    """The signal comes during the wait. Just before it, Python would warn of the coroutine that was about to start."""
     code = """
+import sys, threading, time
+
+def report_the_wait():
+    while sys._current_frames()[threading.main_thread().ident].f_code.co_qualname != "_Job.wait":
+        time.sleep(0.01)
+    print("ready", flush=True)
+
 try:
     with db.watch("never") as changes:
-        print("ready", flush=True)
+        threading.Thread(target=report_the_wait, daemon=True).start()
         for change in changes:
             pass
 except KeyboardInterrupt:
