@@ -127,6 +127,18 @@ def test_live_says_when_it_is_disconnected(page):
         page.get_by_text("Disconnected").wait_for(state="detached")
 
 
+def test_cluster_page_counts_no_voter_as_healthy_while_its_response_is_overdue(page):
+    with start_kvorum() as member, running_console(member, "--command-timeout=10m") as console:
+        page.goto(console.url)
+        see(page, "1 of 1 voters are healthy")
+        member.kill()
+        see(page, "Waiting for a response")
+        assert "voters are healthy" not in page.locator("main").inner_text()
+        assert page.locator(".state").all_inner_texts() == ["unknown"]
+        member.start()
+        see(page, "1 of 1 voters are healthy")
+
+
 def test_usage_names_a_lost_quorum_and_recovers(page, tmp_path):
     (path := tmp_path / "tenants.yaml").write_text("tenants: [{name: a, namespace: a/, authorities: [127.0.0.1]}]")
     with (

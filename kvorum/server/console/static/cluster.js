@@ -46,8 +46,9 @@ export async function open(main, signal) {
     const overdue = members.filter((one) => one.is_overdue).map((one) => names.get(one.id));
     redraw(
       place,
-      overdue.length > 0 && h("p", { className: "notice mild" }, h("strong", {}, `Waiting for a response from ${overdue.join(", ")}.`), " The state below may be out of date."),
-      members.every((one) => one.error !== null) && summary(cluster.summary, partial.length > 0 || overdue.length > 0),
+      overdue.length > 0 && h("p", { className: "notice mild" }, h("strong", {}, `Waiting for a response from ${overdue.join(", ")}.`), " The cluster's health is unknown until then. The numbers below are from the last response."),
+      // The summary would count an overdue member as healthy, by its previous report.
+      !overdue.length && members.every((one) => one.error !== null) && summary(cluster.summary, partial.length > 0),
       banner(answering),
       partial.length > 0 && h("p", { className: "notice" }, `Only the basic status of ${partial.join(", ")} is shown. Plots, disk latency, certificates, proxies and backups need a kvorum member with the console enabled.`),
       h(
@@ -86,6 +87,7 @@ export async function open(main, signal) {
     const [stateName, kind] =
       member.error === null ? ["querying …", ""]
       : member.error ? [judged.role, "bad"]
+      : member.is_overdue ? ["unknown", ""]
       : isLeader ? ["leader", "lead"]
       : [member.learner ? "learner" : "follower", ""];
     const state = h("span", { className: `state ${kind}` }, stateName);
@@ -102,7 +104,7 @@ export async function open(main, signal) {
       h("td", { className: "number" }, member.db_in_use === undefined ? "" : size(member.db_in_use), member.quota > 0 && h("meter", { min: 0, max: 1, low: 0.8, high: 0.95, optimum: 0, value: full, "aria-label": `${Math.round(full * 100)} % of the quota`, title: `${Math.round(full * 100)} % of ${size(member.quota)}` }), member.db_size > 0 && h("small", { className: "id" }, `${size(member.db_size)} on disk`)),
       h("td", { className: "number" }, last.watchers === undefined ? "" : count(last.watchers)),
       h("td", { className: "number" }, last.requests === undefined ? "" : rate(last.requests)),
-      h("td", {}, !isLeader && member.error === "" && !member.learner && (api.local ? !!leader : leader === cluster.self) && button("Make leader", () => moveLeader(member, names), { "data-act": `lead-${member.id}` })),
+      h("td", {}, !isLeader && member.error === "" && !member.is_overdue && !member.learner && (api.local ? !!leader : leader === cluster.self) && button("Make leader", () => moveLeader(member, names), { "data-act": `lead-${member.id}` })),
     );
   }
 
