@@ -17,6 +17,7 @@ from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.console.command import running_console
 from tests.keyspaces import create_keyspace
 from tests.servers import start_in_process
+from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.full, needs_chromium]
 
@@ -74,7 +75,7 @@ def test_deleted_value_is_found_seen_whole_copied_and_restored(page, db):
     page.goto("#/keys")
     page.get_by_label("Name contains").fill("settings")
     click(page, "Show")
-    see(page, "deleted at revision")
+    see(page, "These were deleted in revisions 1 to 6.")
     assert page.locator(".deleted-keys a").all_inner_texts() == ["app/Settings.json"]
     page.locator(".deleted-keys a").click()
     version = page.locator(".versions li").filter(has_text="version 2")
@@ -87,6 +88,24 @@ def test_deleted_value_is_found_seen_whole_copied_and_restored(page, db):
     page.get_by_role("dialog").get_by_role("button", name="Restore").click()
     see(page, "1 of 1 keys match")
     assert db.get("app/Settings.json").text == last
+
+
+def test_search_for_deleted_keys_does_not_take_silence_for_the_end_of_the_history(page, db):
+    db.put("late", "v")
+    db.delete("late")
+    held = []
+    page.clock.install()
+    page.route("**/query/deletions?*", lambda route: held.append(route), times=1)
+    with page.expect_request("**/query/deletions?*"):
+        page.goto("#/keys?has=late")
+    wait_for(lambda: page.title() and held)  # Playwright runs handlers only during its own calls.
+    page.clock.fast_forward("05:00")
+    see(page, "Searching the history")
+    held[0].continue_()
+    see(page, "These were deleted in revisions 1 to 3.")
+    page.get_by_label("Name contains").fill("other")
+    click(page, "Show")
+    see(page, "None was deleted in revisions 1 to 3.")
 
 
 def test_restore_keeps_the_lease_and_overwrites_no_change_that_it_has_not_shown(page, db):

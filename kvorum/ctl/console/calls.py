@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, Final
 
 from kvorum import AsyncClient, Compacted, EtcdError
@@ -10,6 +10,7 @@ from kvorum.base import compact_json
 from kvorum.base.protocol import methods
 from kvorum.base.runtime.side_thread import SideThread
 from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.grpc.calls import RpcError
 from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.client import api
 from kvorum.client.core import Core
@@ -107,6 +108,11 @@ class Calls:
         return None if leader == listed.header.member_id else next(urls, None)
 
 
+async def _request_progress(responses: AsyncWatchReplies) -> None:
+    with suppress(RpcError):  # The stream has failed. Its reader reopens it, or reports the error.
+        await responses.request_progress()
+
+
 class _Watch:
     """A stream with a single watch, which is read only as fast as the browser reads."""
 
@@ -115,10 +121,15 @@ class _Watch:
         self._core = core
         self._spawn = spawn
         self._task: asyncio.Task[None] | None = None
+        self._responses: AsyncWatchReplies | None = None
         self._writable = asyncio.Event()
 
     def on_message(self, message: bytes) -> None:
-        self._task = self._task or self._spawn(self._relay(rpc.WatchRequest.FromString(message).create_request))
+        request = rpc.WatchRequest.FromString(message)
+        if self._task is None:
+            self._task = self._spawn(self._relay(request.create_request))
+        elif request.HasField("progress_request") and self._responses is not None:
+            self._spawn(_request_progress(self._responses))
 
     def on_half_close(self) -> None:
         if self._task is None:
@@ -133,8 +144,9 @@ class _Watch:
 
     async def _relay(self, request: rpc.WatchCreateRequest) -> None:
         try:
-            with closing(AsyncWatchReplies(self._core(), request)) as responses:
+            with closing(AsyncWatchReplies(self._core(), request, progress=True)) as responses:
                 await responses.open()
+                self._responses = responses
                 self._stream.send(rpc.WatchResponse(created=True).SerializeToString())
                 while True:
                     self._stream.send((await responses.next()).SerializeToString())

@@ -8,28 +8,33 @@ from __future__ import annotations
 
 import asyncio
 from base64 import b64decode
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from importlib import import_module
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from kvorum.base import compact_json
 from kvorum.base.protocol.methods import OPERATOR_LIST, RANGE
 from kvorum.base.runtime.lazy_imports import LOAD_ERRORS
 from kvorum.base.wire.exchange import JSON, Request
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import UnaryRoute
 from kvorum.errors import ApiError, Code
 from kvorum.pb.operator_pb2 import Catalog, CatalogEntry, ListRequest
 from kvorum.server.console.files import NO_STORE, ROOT, SECURITY_HEADERS
 from kvorum.server.console.key_search import find_keys
 from kvorum.server.console.reader import Reader
-from kvorum.server.json_api.call import head_of, respond_with_error
+from kvorum.server.console.replay import replay_deletions
+from kvorum.server.json_api.call import JsonHead, head_of, respond_with_error
 from kvorum.server.json_api.gateway import JsonGateway
 
 PATH: Final = f"{ROOT}/api/query/"
 """Followed by the name of a query."""
 
-MAX_RUNNING: Final = 8
+MAX_RUNNING: Final = 16
 """Further queries wait, because each holds a page and its tally in memory."""
+MAX_RUNNING_PER_CALLER: Final = 2
+"""A caller's further queries wait without a share of the total, so a slow or rate-limited tenant delays only itself."""
 
 
 def _text(request: Request, name: str) -> str:
@@ -90,22 +95,53 @@ _QUERIES: Final[dict[str, tuple[str, Callable[[Reader, Request], Awaitable[Any]]
 }
 """The RPC that each query calls, and its function."""
 
+_TENANT_METADATA: Final = ("authorization", "token", "keyspace", "kvorum-keyspace")
+
+
+def _serve_deletions(request: Request, gateway: JsonGateway) -> None:
+    """It holds no tally, and counts against the limits of watches instead of those of queries."""
+    if not request.require_method("GET"):
+        return
+    try:
+        start = _key(request, "start")
+        end = _key(request, "end")
+        revision = _number(request, "revision")
+    except ValueError as error:
+        respond_with_error(request, Code.INVALID_ARGUMENT, str(error))
+    else:
+        replay_deletions(request, gateway, start, end, max(revision, 1))
+
+
+def _caller_of(peer: Peer, head: JsonHead) -> Hashable:
+    """Everything by which a server selects a tenant, so two tenants are never one caller."""
+    if peer.tenant is not None:
+        return peer.tenant
+    selectors = (tuple(head.metadata.get(name, ())) for name in _TENANT_METADATA)
+    return peer.common_name, head.authority, *selectors
+
 
 class Queries:
     def __init__(self) -> None:
         self._running = asyncio.Semaphore(MAX_RUNNING)
+        self._running_by_caller = WeakValueDictionary[Hashable, asyncio.Semaphore]()
         self._tasks: set[asyncio.Task[None]] = set()
 
     def serve(self, request: Request, gateway: JsonGateway) -> None:
         """Responds to a request whose path ends in a query's name. `gateway` serves that browser's other calls."""
-        path, query = _QUERIES.get(request.path.rpartition("/")[2], ("", None))
+        name = request.path.rpartition("/")[2]
+        if name == "deletions":
+            _serve_deletions(request, gateway)
+            return
+        path, query = _QUERIES.get(name, ("", None))
         route = gateway.routes.get(path)
         if query is None or not isinstance(route, UnaryRoute):
             request.not_found()
             return
         if not request.require_method("GET") or (head := head_of(request, path, None)) is None:
             return
-        task = asyncio.create_task(self._respond(request, query, Reader(route.handler, head, request.exchange.peer)))
+        peer = request.exchange.peer
+        caller = _caller_of(peer, head)
+        task = asyncio.create_task(self._respond(request, query, Reader(route.handler, head, peer), caller))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -116,10 +152,11 @@ class Queries:
         request.exchange.on_disconnect = cancel
 
     async def _respond(
-        self, request: Request, query: Callable[[Reader, Request], Awaitable[Any]], reader: Reader
+        self, request: Request, query: Callable[[Reader, Request], Awaitable[Any]], reader: Reader, caller: Hashable
     ) -> None:
+        callers_running = self._running_by_caller.setdefault(caller, asyncio.Semaphore(MAX_RUNNING_PER_CALLER))
         try:
-            async with self._running:
+            async with callers_running, self._running:
                 result = await query(reader, request)
         except ApiError as error:
             respond_with_error(request, *error.status)

@@ -211,8 +211,12 @@ export async function get(path, signal = undefined) {
 
 /** Runs one of the server's queries (queries.py), with the permissions and in the keyspace of the page's other calls. */
 export async function query(name, parameters, signal = undefined) {
+  return (await sendQuery(name, parameters, signal)).json();
+}
+
+function sendQuery(name, parameters, signal) {
   const path = `/query/${name}?${new URLSearchParams(parameters)}`;
-  return (await ask(keyspace && !local ? path : `/console/api${path}`, { signal })).json();
+  return ask(keyspace && !local ? path : `/console/api${path}`, { signal });
 }
 
 /** The names whose certificates the keyspace rejects. Only the cluster's root can read them, at a member. */
@@ -303,11 +307,40 @@ async function guarded(key, modified, operation) {
  * Watches a range. `next()` returns the next events, or null at the end. Not calling it applies backpressure,
  * so no event is lost.
  */
-export async function watch(key, end, start, signal, options = { prev_kv: true }) {
-  const create = { key: toBase64(key || "\0"), ...options, ...(start && { start_revision: start }) };
+export async function watch(key, end, start, signal) {
+  const create = { key: toBase64(key || "\0"), prev_kv: true, ...(start && { start_revision: start }) };
   if (end) create.range_end = toBase64(end);
   const token = sessionStorage.getItem(tokenKey());
-  const reply = await send("watch", { create_request: create }, signal);
+  const next = watchResponses(await send("watch", { create_request: create }, signal), token);
+  return async () => (await next())?.flatMap(eventsOf) ?? null;
+}
+
+/**
+ * Replays the deletions in a range from the revision `start`. `next()` returns {events, reached}, or null at the end.
+ * No deletion up to the revision `reached` follows; it is 0 if the responses do not show one.
+ */
+export async function deletions(key, end, start, signal) {
+  const token = sessionStorage.getItem(tokenKey());
+  const next = watchResponses(await sendQuery("deletions", { start: toBase64(key), end: toBase64(end), revision: start }, signal), token);
+  return async () => {
+    const results = await next();
+    if (results === null) return null;
+    const events = results.flatMap(eventsOf);
+    const progress = results.findLast((one) => !one.created && !one.events?.length);
+    return { events, reached: Math.max(events.at(-1)?.modified ?? 0, Number(progress?.header?.revision ?? 0)) };
+  };
+}
+
+function eventsOf(result) {
+  return (result.events ?? []).map((event) => ({
+    kind: event.type === "DELETE" ? "delete" : "put",
+    ...keyValue(event.kv),
+    before: event.prev_kv ? keyValue(event.prev_kv) : null,
+  }));
+}
+
+/** Returns a function that reads the next responses of a watch that was opened with `token`, or null at the end. */
+function watchResponses(reply, token) {
   const reader = reply.body.pipeThrough(new TextDecoderStream()).getReader();
   const parts = [];
   return async () => {
@@ -333,13 +366,7 @@ export async function watch(key, end, start, signal, options = { prev_kv: true }
         error.compacted = compacted;
         throw checkLogin(error, token);
       }
-      return results.flatMap((one) =>
-        (one.events ?? []).map((event) => ({
-          kind: event.type === "DELETE" ? "delete" : "put",
-          ...keyValue(event.kv),
-          before: event.prev_kv ? keyValue(event.prev_kv) : null,
-        })),
-      );
+      return results;
     }
   };
 }

@@ -6,7 +6,6 @@ import { button, fill, h } from "/console/dom.js";
 
 const FIRST_REVISIONS = 100_000;
 const MAX_LISTED = 200;
-const SILENCE_MS = 10_000; // a server does not report that it has read the whole history
 
 const folded = (bytes) => bytes.replace(/[A-Z]/g, (letter) => letter.toLowerCase());
 
@@ -36,18 +35,18 @@ export async function showDeleted(place, search, signal, revisions = FIRST_REVIS
     fill(list, [...deletions].reverse().map(([key, revision]) => h("li", {}, h("a", { href: linkTo(key) }, h("bdi", {}, show(key))), " ", h("small", {}, `deleted at revision ${revision}`))));
   }
 
-  /** Returns after a silence. */
+  /** Returns when the server has confirmed that no deletion up to the search's revision is missing. */
   async function replay() {
     const stop = new AbortController();
     const stopped = AbortSignal.any([signal, stop.signal]);
     try {
-      const next = await api.watch(from, end, start, stopped, { filters: ["NOPUT"] });
+      const next = await api.deletions(from, end, start, stopped);
       for (;;) {
-        const events = await Promise.race([next(), api.pause(SILENCE_MS, stopped)]);
-        if (events === undefined) return;
-        if (events === null) throw new Error("The connection was lost while the history was read.");
-        add(events);
-        if (events.at(-1)?.modified >= search.revision) return; // later ones have happened during the search
+        const found = await next();
+        if (found === null) throw new Error("The connection was lost while the history was read.");
+        add(found.events);
+        if (found.reached >= search.revision) return;
+        if (found.reached) fill(progress, `Searching the history… It has passed revision ${found.reached} of ${search.revision}.`);
       }
     } finally {
       stop.abort();
@@ -74,7 +73,7 @@ export async function showDeleted(place, search, signal, revisions = FIRST_REVIS
   }
   fill(
     progress,
-    `The server has reported ${deletions.size ? "these" : "none"} since revision ${start}${isCompacted ? "; older changes were compacted" : ""}. `,
+    `${deletions.size ? "These were" : "None was"} deleted in revisions ${start} to ${search.revision}${isCompacted ? "; older changes were compacted" : ""}. `,
     hasDropped && `Only the last ${count(MAX_LISTED)} are listed: narrow the search, or restore many keys with kvorumctl revert. `,
     start > 1 && !isCompacted ? again("Look further back", 10 * revisions) : again("Look again", revisions),
   );
