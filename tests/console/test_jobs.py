@@ -9,6 +9,7 @@ from kvorum.client.operator_api import CREATE
 from kvorum.client.recipes.rollout import Report, Versions, digest_of, encode_report, report_key
 from kvorum.pb.operator_pb2 import CreateRequest
 from kvorum.pb.rpc_pb2 import AuthUserAddRequest, AuthUserChangePasswordRequest, LeaseGrantRequest, LeaseLeasesRequest
+from loadtest.harness.launcher import packaged_etcd
 from tests.auth import enable_auth
 from tests.calls import Api
 from tests.commands import kvorumctl_command, output
@@ -16,7 +17,7 @@ from tests.console.actions import click, put_many, see
 from tests.console.chromium import TIMEOUT_MS, needs_chromium
 from tests.console.command import running_console
 from tests.keyspaces import create_keyspace
-from tests.servers import start_in_process
+from tests.servers import start_etcd, start_in_process
 from tests.waiting import wait_for
 
 pytestmark = [pytest.mark.live, pytest.mark.full, needs_chromium]
@@ -106,6 +107,19 @@ def test_search_for_deleted_keys_does_not_take_silence_for_the_end_of_the_histor
     page.get_by_label("Name contains").fill("other")
     click(page, "Show")
     see(page, "None was deleted in revisions 1 to 3.")
+
+
+def test_search_for_deleted_keys_stays_incomplete_at_an_etcd_whose_progress_is_premature(page):
+    with packaged_etcd(), start_etcd() as etcd, etcd.client() as db, running_console(etcd) as console:
+        db.put("gone", "v")
+        db.delete("gone")
+        db.put("other", "v")
+        page.goto(console.url)
+        page.get_by_role("link", name="Keys", exact=True).click()
+        click(page, "Recently deleted")
+        see(page, "gone deleted at revision 3")
+        see(page, "deletions may be missing")
+        page.goto("about:blank")
 
 
 def test_restore_keeps_the_lease_and_overwrites_no_change_that_it_has_not_shown(page, db):

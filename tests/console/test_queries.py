@@ -162,6 +162,7 @@ def deletions_until(response, revision):
     raise AssertionError("the replay has ended without confirming the revision")
 
 
+@pytest.mark.parametrize("route", ROUTES, indirect=True)
 def test_replay_of_deletions_confirms_that_it_has_read_the_whole_history(route):
     db, query = route
     keys = [b"replayed/first", b"replayed/last"]

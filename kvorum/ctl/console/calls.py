@@ -1,6 +1,7 @@
 """Executes the pages' JSON calls over gRPC. The client logs in and fails over; no header of the browser is sent on."""
 
 import asyncio
+import re
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
 from typing import Any, Final
@@ -30,6 +31,9 @@ _ROUTES: Final = METHODS | _OPERATOR_ROUTES
 
 MAX_KEYSPACES: Final = 8
 """Each keyspace that an operator switches into has its own connections. The least recently used are closed."""
+
+ORDERED_PROGRESS: Final = (3, 5, 8)
+"""An older etcd responds to a progress request before it has sent the events that the response covers."""
 
 
 class Calls:
@@ -108,9 +112,16 @@ class Calls:
         return None if leader == listed.header.member_id else next(urls, None)
 
 
-async def _request_progress(responses: AsyncWatchReplies) -> None:
-    with suppress(RpcError):  # The stream has failed. Its reader reopens it, or reports the error.
-        await responses.request_progress()
+async def _has_ordered_progress(core: Core) -> bool:
+    try:
+        status = await core.call(api.STATUS, rpc.StatusRequest())
+    except EtcdError as error:
+        # An older etcd denies nobody its status, and a proxy sends it no progress requests.
+        if error.code in (Code.PERMISSION_DENIED, Code.UNIMPLEMENTED):
+            return True
+        raise
+    numbers = re.findall(r"\d+", status.version)[:3]
+    return tuple(map(int, numbers)) >= ORDERED_PROGRESS
 
 
 class _Watch:
@@ -122,14 +133,18 @@ class _Watch:
         self._spawn = spawn
         self._task: asyncio.Task[None] | None = None
         self._responses: AsyncWatchReplies | None = None
+        self._progress_task: asyncio.Task[None] | None = None
+        self._has_ordered_progress: bool | None = None
         self._writable = asyncio.Event()
 
     def on_message(self, message: bytes) -> None:
         request = rpc.WatchRequest.FromString(message)
         if self._task is None:
             self._task = self._spawn(self._relay(request.create_request))
-        elif request.HasField("progress_request") and self._responses is not None:
-            self._spawn(_request_progress(self._responses))
+            return
+        is_requesting = self._progress_task is not None and not self._progress_task.done()
+        if request.HasField("progress_request") and self._responses is not None and not is_requesting:
+            self._progress_task = self._spawn(self._request_progress(self._responses))
 
     def on_half_close(self) -> None:
         if self._task is None:
@@ -141,6 +156,14 @@ class _Watch:
 
     def on_writable(self) -> None:
         self._writable.set()
+
+    async def _request_progress(self, responses: AsyncWatchReplies) -> None:
+        """Like a member, it drops a request that cannot be served now. The relay reports a lasting failure."""
+        with suppress(RpcError, EtcdError):
+            if self._has_ordered_progress is None:
+                self._has_ordered_progress = await _has_ordered_progress(self._core())
+            if self._has_ordered_progress:
+                await responses.request_progress()
 
     async def _relay(self, request: rpc.WatchCreateRequest) -> None:
         try:

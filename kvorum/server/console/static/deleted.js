@@ -6,6 +6,9 @@ import { button, fill, h } from "/console/dom.js";
 
 const FIRST_REVISIONS = 100_000;
 const MAX_LISTED = 200;
+const SILENCE_MS = 10_000;
+const LAST_SILENCE_MS = 60_000; // the search holds one of the browser's few connections
+const UNCONFIRMED = "The server has not confirmed that it has read the whole history, which etcd before 3.5.8 never does.";
 
 const folded = (bytes) => bytes.replace(/[A-Z]/g, (letter) => letter.toLowerCase());
 
@@ -42,7 +45,13 @@ export async function showDeleted(place, search, signal, revisions = FIRST_REVIS
     try {
       const next = await api.deletions(from, end, start, stopped);
       for (;;) {
-        const found = await next();
+        const reading = next();
+        let found = await Promise.race([reading, api.pause(SILENCE_MS, stopped)]);
+        if (found === undefined) {
+          fill(progress, `Still searching, so deletions may be missing. ${UNCONFIRMED}`);
+          found = await Promise.race([reading, api.pause(LAST_SILENCE_MS - SILENCE_MS, stopped)]);
+        }
+        if (found === undefined) throw new Error(UNCONFIRMED);
         if (found === null) throw new Error("The connection was lost while the history was read.");
         add(found.events);
         if (found.reached >= search.revision) return;
@@ -68,7 +77,7 @@ export async function showDeleted(place, search, signal, revisions = FIRST_REVIS
       }
     }
   } catch (error) {
-    if (!signal.aborted) fill(progress, `The search is incomplete: ${error.message} `, again("Look again", revisions));
+    if (!signal.aborted) fill(progress, `The search is incomplete: ${error.message} `, again("Look again", revisions), " ", start > 1 && !isCompacted && again("Look further back", 10 * revisions));
     return;
   }
   fill(
