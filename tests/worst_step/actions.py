@@ -37,6 +37,9 @@ MAX_REWRITES = 1_000_000
 LARGEST_VALUE_BYTES = 1535 << 10
 """Just below the default of --max-request-bytes."""
 
+LONGEST_KEY_BYTES = 16 << 10
+"""The bound is promised up to this size. RocksDB copies whole keys in each seek, and in its lists of files."""
+
 LEASE = 1
 TTL_S = 1_000_000
 NO_PASSWORD = {"no_password": True}
@@ -141,10 +144,19 @@ def versions(member, count, value_bytes):
     member.send_writes([put] * min(count, MAX_HISTORY_BYTES // value_bytes))
 
 
-@kind(HISTORIES, count=(1, 20))
-def large_values(member, count):
-    for number in range(count):
+@kind(HISTORIES, count=(1, 20), first=(0, 1))
+def large_values(member, count, first):
+    """With `first`, they follow a smaller value, which misleads an estimate from the first row."""
+    for number in range(first, first + count):
         member.send_writes([rpc.PutRequest(key=key(number), value=bytes([number]) * LARGEST_VALUE_BYTES)])
+
+
+@kind(HISTORIES, key_bytes=(1000, LONGEST_KEY_BYTES), leased=BOOL)
+def long_keys(member, key_bytes, leased):
+    """They take at most 8 MiB, because the one watch response with their deletion is exempt from the bound."""
+    lease = grant_lease(member) if leased else 0
+    for number in range(min(2000, (8 << 20) // key_bytes)):
+        member.send_writes([rpc.PutRequest(key=key(number).ljust(key_bytes, b"/"), lease=lease)])
 
 
 @kind(HISTORIES, count=(1000, 10_000, 50_000), with_keys=BOOL)

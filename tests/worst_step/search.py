@@ -16,6 +16,7 @@ HISTORY_CHANCES = {
     "keys": 0.9,
     "versions": 0.2,
     "large_values": 0.15,
+    "long_keys": 0.15,
     "leases": 0.2,
     "drain": 0.5,
     "compact": 0.4,

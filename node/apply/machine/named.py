@@ -305,7 +305,7 @@ class Keyspaces:
         return self.named.get(int.from_bytes(user[:8], "little"))
 
     def uncommitted_rows(self) -> dict[KeyspaceMachine, int]:
-        return {keyspace: len(keyspace.store.database.pending) for keyspace in (self.default, *self._dirty)}
+        return {keyspace: keyspace.store.mvcc.uncommitted_rows for keyspace in (self.default, *self._dirty)}
 
     def replace(self, body: bytes) -> Reply:
         """Executes KEYSPACE_REPLACE. With the flag IN_KEYSPACE, release 0.7.0 would skip it instead of stopping."""

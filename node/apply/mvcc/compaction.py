@@ -12,6 +12,7 @@ scan once it has cost as much.
 from collections import deque
 from collections.abc import Iterable, Sequence
 from math import inf
+from operator import itemgetter
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -41,6 +42,9 @@ _MAX_QUEUED: Final = 16
 
 SCAN_FACTOR: Final = 10
 """Walking one history row costs about as much as scanning this many rows of the versions table."""
+
+_SLICE_BYTES: Final = 1 << 20
+"""Of the rows that a scan reads, which have whole keys."""
 
 _NO_ROW: Final[tuple[bytes, bytes]] = (b"", b"")
 
@@ -182,8 +186,13 @@ class Compaction:
         last, last_value = self._last_version
         last_key = last[:-MARK_BYTES]
         max_work = scan.work + count * SCAN_FACTOR + 1
-        while not scan.is_done and (budget := max_work - scan.work - len(obsolete) * (SCAN_FACTOR - 1)) > 0:
-            for version, value in scan.take(1 + budget // (SCAN_FACTOR + 1)):
+        free_bytes = _SLICE_BYTES
+        while not scan.is_done and free_bytes > 0:
+            if (budget := max_work - scan.work - len(obsolete) * (SCAN_FACTOR - 1)) <= 0:
+                break
+            versions = scan.take(1 + budget // (SCAN_FACTOR + 1), free_bytes)
+            free_bytes -= sum(map(len, map(itemgetter(0), versions)))
+            for version, value in versions:
                 key = version[:-MARK_BYTES]
                 if key == last_key and version[-MARK_BYTES:] < next_revision_bytes:
                     obsolete[last] = last_value

@@ -1,12 +1,12 @@
 """Evaluates the compares of a transaction (T13 to T18). One over a range must hold for every key in it."""
 
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice, repeat
+from itertools import repeat
 from operator import attrgetter, eq, gt, lt, ne
 from typing import Any, Final
 
 from kvorum.node.apply.mvcc import steps
-from kvorum.node.apply.mvcc.pointers import POINTER
+from kvorum.node.apply.mvcc.pointers import POINTER, take_chunk
 from kvorum.node.apply.mvcc.state import MvccState, key_interval
 from kvorum.node.apply.mvcc.steps import Steps, Work
 from kvorum.pb.mvcc_pb2 import KeyValue
@@ -70,7 +70,7 @@ def scans_hold(scans: list[Scan], work: Work) -> Steps[bool]:
     for compare, kvs in scans:
         field = _FIELDS[compare.target][0]
         relation, expected = _RELATIONS.get(compare.result), getattr(compare, field)
-        while relation and (chunk := list(islice(kvs, 1 if field == "value" else min(_CHUNK_ROWS, steps.STEP_ROWS)))):
+        while relation and (chunk := take_chunk(kvs, min(_CHUNK_ROWS, steps.STEP_ROWS))[0]):
             if not all(map(relation, map(attrgetter(field), map(KeyValue.FromString, chunk)), repeat(expected))):
                 return False
             if work.spend((len(chunk) + 1) // 2, sum(map(len, chunk))):

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from kvorum.node.apply.mvcc.database import Database, HistoryView
+from kvorum.node.apply.mvcc.engine import LARGE_VALUE_BYTES
 from kvorum.node.apply.mvcc.key_index import KeyIndex
 from kvorum.node.apply.mvcc.pointers import HISTORY_ROW, POINTER, load_all
 from kvorum.node.apply.mvcc.rows import CURRENT
@@ -80,12 +81,15 @@ class CurrentKeys:
         "_values_bytes",
         "_young",
         "_young_bytes",
+        "has_large_rows",
         "index",
     )
 
     def __init__(self, database: Database, keys: Iterable[bytes], cache_bytes: int | CachePool) -> None:
         self._database = database
         self.index = KeyIndex(keys)
+        self.has_large_rows = max(map(len, self.index), default=0) >= LARGE_VALUE_BYTES
+        """Whether a stored row may be large: it has a long key, or a large value instead of a pointer."""
         self._young: dict[bytes, Entry] = {}
         self._old: dict[bytes, Entry] = {}
         self._young_bytes = 0
@@ -154,6 +158,8 @@ class CurrentKeys:
         if index.shared_blocks:
             index.unshare(key)
         index.add(key)
+        if len(key) >= LARGE_VALUE_BYTES:
+            self.has_large_rows = True
         self._cache(key, entry)
 
     def replace(self, key: bytes, entry: Entry) -> None:

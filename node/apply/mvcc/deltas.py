@@ -88,6 +88,9 @@ class Delta:
         created = self._created
         return int((len(created) if end is None else created.bisect_left(end)) - created.bisect_left(start))
 
+    def count_replaced(self, start: bytes) -> int:
+        return int(len(self._replaced) - self._replaced.bisect_left(start))
+
     def is_empty(self, start: bytes) -> bool:
         return all(not keys or keys[-1] < start for keys in (self._replaced, self._created))
 

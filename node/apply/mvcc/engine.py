@@ -52,6 +52,8 @@ def _options(*, create: bool) -> Options:
     options.set_compression_type(DBCompressionType.none())
     options.set_level_compaction_dynamic_level_bytes(True)
     options.set_max_background_jobs(2)
+    # Otherwise the last iterator of a view frees its memtables and deletes its files, within a step of apply.
+    options.set_avoid_unnecessary_blocking_io(True)
     options.set_min_blob_size(LARGE_VALUE_BYTES)
     options.set_blob_file_size(BLOB_FILE_BYTES)
     options.set_max_open_files(800)
@@ -133,7 +135,8 @@ def open_rocksdb(path: str, *, read_only: bool, blobs: bool = False) -> Rdict:
 
 def listed_blob_files(db: Rdict) -> dict[str, int]:
     """The blob files in the MANIFEST, which `live_files` omits, with their live bytes; the oldest first."""
-    found = _BLOB_FILE.findall(db.property_value("rocksdb.sstables") or "")
+    listing = db.property_value("rocksdb.sstables") or ""
+    found = _BLOB_FILE.findall(listing.rpartition("--- blob files ---")[2])  # the tables' lines have whole keys
     return {blob_file_name(int(number)): int(total) - int(garbage) for number, total, garbage in found}
 
 

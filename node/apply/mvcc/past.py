@@ -335,6 +335,11 @@ class PastRange:
         first, last = self._mvcc.current.index_bounds(self._start, self._end)
         return last - first - self._source.net_key_growth(self._start)
 
+    def count_lookups(self) -> int:
+        """The number of rows that have to be read from history."""
+        source = self._source
+        return len(source.rows) if isinstance(source, PastScan) else source.count_replaced(self._start)
+
     def stored_rows(self, limit: int, *, reverse: bool = False) -> Iterator[bytes]:
         """The first stored rows in key order, or the last ones backwards; the view is that of the call."""
         source, current, database = self._source, self._mvcc.current, self._mvcc.database

@@ -5,8 +5,8 @@ with the history row and the size of its KeyValue, followed by the KeyValue with
 KeyValue, and compares, updates and `keys_only` reads never load the value.
 """
 
-from collections.abc import Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 from struct import Struct
 from typing import Final
 
@@ -42,6 +42,18 @@ def kv_size(stored: bytes) -> int:
 def metadata(stored: bytes) -> bytes:
     """The KeyValue, which lacks its value if that is large."""
     return stored[HEAD_BYTES:] if stored[0] == POINTER else stored
+
+
+def take_chunk(rows: Iterator[bytes], count: int, size_of: Callable[[bytes], int] = len) -> tuple[list[bytes], bool]:
+    """The next `count` rows, or fewer if they are large; and whether `rows` has ended."""
+    chunk: list[bytes] = []
+    size_bytes = 0
+    for row in islice(rows, count):
+        chunk.append(row)
+        size_bytes += size_of(row)
+        if size_bytes >= _BATCH_BYTES:
+            return chunk, False
+    return chunk, len(chunk) < count
 
 
 def load_all(rows: Iterator[bytes], view: HistoryView) -> Iterator[bytes]:

@@ -3,7 +3,7 @@
 The order is etcd's (R12): read, filter, sort, apply the limit, strip the values.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from itertools import chain, islice
 from typing import Final
@@ -14,7 +14,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.message import strip_value
 from kvorum.node.apply.mvcc.past import PastRange, PastVersions, Pinned
-from kvorum.node.apply.mvcc.pointers import has_pointer, kv_size, load_all, metadata
+from kvorum.node.apply.mvcc.pointers import has_pointer, kv_size, load_all, metadata, take_chunk
 from kvorum.node.apply.mvcc.references import MIN_RESPONSE_BYTES, refer, take_piece
 from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES, SlicedRead
 from kvorum.node.apply.mvcc.sorting import Sorter
@@ -35,6 +35,8 @@ _CHUNK_ROWS: Final = 100
 _PIECE_BYTES: Final = 256 << 10  # also the slice of a large read
 # Up to this many rows use cached point lookups; above it one scan is cheaper (5 us, then 0.2 us per row).
 _MAX_POINT_LOOKUPS: Final = 2
+_LOOKUP_WORK: Final = 3
+"""Looking up a row in history adds this many rows of work."""
 
 _KV_FIELD: Final = [b"\x12" + size for size in VARINT]
 
@@ -60,12 +62,11 @@ class RangeRead(SlicedRead):
     """A Range request in progress. Call `step` until it returns the RangeResponse, which starts with `header`.
 
     The view is fixed at creation. A read of a past revision may fail with Compacted if that revision is compacted
-    meanwhile. `rows` estimates the work. With `may_refer`, the pieces of a large reply may be `References`, and all its
-    sizes are those of the memory that it takes.
+    meanwhile. It reads `rows` rows, each of which takes `row_work` rows of a slice. With `may_refer`, the pieces of a
+    large reply may be `References`, and all its sizes are those of the memory that it takes.
     """
 
     __slots__ = (
-        "_chunk_rows",
         "_count",
         "_has_filters",
         "_has_more",
@@ -94,12 +95,14 @@ class RangeRead(SlicedRead):
         "_referred_bytes",
         "_request",
         "_reverse",
+        "_size_of",
         "_sorted_bytes",
         "_sorter",
         "_source",
         "_span_bytes",
         "_unjoined_bytes",
         "_view",
+        "row_work",
         "rows",
     )
 
@@ -143,6 +146,13 @@ class RangeRead(SlicedRead):
         self._past: PastRange | None = None
         self._source: Iterator[bytes] = iter(())
         self._view: HistoryView | None = None  # set while the source may yield pointers
+        # Set if the source may yield large rows. Otherwise a chunk is limited only by their number, which is cheaper.
+        self._size_of: Callable[[bytes], int] | None = None
+        if sort_target == _VALUE:
+            self._size_of = kv_size
+        elif mvcc.current.has_large_rows:
+            self._size_of = len
+        self.row_work = 1
         # Key order, either way, needs no sort; the other targets do, ascending when no order is given (R13, R14).
         self._is_sorted = sort_target != _KEY
         self._reverse = request.sort_order == _DESCEND and not self._is_sorted
@@ -165,7 +175,6 @@ class RangeRead(SlicedRead):
             self._is_open, self._pin, self.rows = False, mvcc.pin(revision), ALL_ROWS
         else:
             self._open_past(mvcc, start, end, revision, pinned)
-        self._chunk_rows = _CHUNK_ROWS if self.rows <= 1 else 0
 
     def _open_current(self, mvcc: MvccState, start: bytes, end: bytes | None) -> None:
         current = mvcc.current
@@ -217,6 +226,9 @@ class RangeRead(SlicedRead):
         if self.rows:
             stored = past.stored_rows(self.rows, reverse=self._reverse)
             self._set_source(stored)
+            if lookups := min(self.rows, past.count_lookups()):
+                self._size_of = self._size_of or len
+                self.row_work += _LOOKUP_WORK * lookups // self.rows
 
     @property
     def expected_bytes(self) -> int:
@@ -282,7 +294,7 @@ class RangeRead(SlicedRead):
             self._past = None
             if rows < ALL_ROWS:
                 return None
-        if not self._read_slice(rows):
+        if not self._read_slice(rows // self.row_work or 1):
             return None
         if self._sorter is None:
             return self._response()
@@ -303,11 +315,12 @@ class RangeRead(SlicedRead):
             if sorter is not None and sorter.must_prune(self._max_held_bytes):
                 rows -= sorter.prune(rows)
                 continue
-            kvs = [] if self._chunk_rows else self._read_first_row()
-            chunk_rows = self._chunk_rows
-            if chunk_rows > rows:
-                chunk_rows = rows
-            kvs += islice(self._source, chunk_rows - len(kvs))
+            chunk_rows = _CHUNK_ROWS if rows > _CHUNK_ROWS else rows
+            if self._size_of is None:
+                kvs = list(islice(self._source, chunk_rows))
+                at_end = len(kvs) < chunk_rows
+            else:
+                kvs, at_end = take_chunk(self._source, chunk_rows, self._size_of)
             if self._view is not None and self._span_bytes is None and sorter is None and has_pointer(kvs):
                 if self._load_values(kvs, self._view):
                     continue
@@ -317,7 +330,6 @@ class RangeRead(SlicedRead):
             slice_bytes += chunk_bytes
             self._read_bytes += chunk_bytes
             self._read_rows += len(kvs)
-            at_end = len(kvs) < chunk_rows
             if self._has_filters:
                 kvs = _apply_filters(self._request, kvs)
             self._matched_rows += len(kvs)
@@ -329,24 +341,12 @@ class RangeRead(SlicedRead):
                 sorter.add(kvs)
                 if at_end:
                     return True
-            if chunk_bytes > _PIECE_BYTES or chunk_rows < _CHUNK_ROWS:
-                self._chunk_rows = _rows_per_chunk(chunk_bytes // chunk_rows)
         return False
-
-    def _read_first_row(self) -> list[bytes]:
-        """Returns the first row, if any, and sizes the chunks by it: a hundred rows can be 150 MiB."""
-        kvs = list(islice(self._source, 1))
-        if not kvs:
-            self._chunk_rows = _CHUNK_ROWS
-        else:
-            self._chunk_rows = _rows_per_chunk(len(kvs[0]) if self._sorter is None else kv_size(kvs[0]))
-        return kvs
 
     def _load_values(self, stored: list[bytes], view: HistoryView) -> bool:
         """Puts back the first chunk with a pointer, so that the source loads the values from there on. Returns False
         once for a large reply instead: it has references, the caller may defer the read, or only its size is needed."""
         self._source = chain(stored, self._source)
-        self._chunk_rows = 0
         if self._may_refer and not self._has_filters and not self._is_sorted:
             expected_bytes = sum(map(kv_size, stored)) * (self.rows - self._read_rows) // len(stored)
             if expected_bytes >= MIN_RESPONSE_BYTES and view.can_refer:
@@ -361,6 +361,7 @@ class RangeRead(SlicedRead):
             if self.is_known_large or self._span_bytes is not None:
                 return False
         self._source, self._view = load_all(self._source, view), None
+        self._size_of = len
         return True
 
     def _refer_slice(self, rows: int) -> bool:
@@ -462,10 +463,6 @@ def _select(request: RangeRequest, kvs: list[bytes]) -> list[bytes]:
 @lru_cache(4096)
 def _kv_head(size_bytes: int) -> bytes:
     return b"\x12" + varint(size_bytes)
-
-
-def _rows_per_chunk(size_bytes: int) -> int:
-    return min(_CHUNK_ROWS, 1 + _PIECE_BYTES // (size_bytes + 1))
 
 
 def execute_range(mvcc: MvccState, request: RangeRequest, header: bytes) -> bytes:

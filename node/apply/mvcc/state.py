@@ -37,6 +37,7 @@ Change = tuple[bool, bytes, bytes, bytes | None]
 # All changes of one revision, in order.
 Event = tuple[int, list[Change]]
 
+_COMMIT_ROW_BYTES: Final = 2048
 _HISTORY_KEY_BYTES: Final = 1 + MARK_BYTES
 
 
@@ -83,6 +84,7 @@ class MvccState:
     """
 
     __slots__ = (
+        "_committed_history_bytes",
         "committed_revision",
         "compacted_revision",
         "counts",
@@ -111,10 +113,20 @@ class MvccState:
         self.committed_revision = self.revision
         self.live_bytes = live_bytes
         self.history_bytes = database.position.row_bytes - live_bytes
+        self._committed_history_bytes = self.history_bytes
         self.compacted_revision = compacted_revision
         self.pins: WeakSet[Pin] = WeakSet()
         self.deleted_rows: WeakValueDictionary[int, DeletedRows] = WeakValueDictionary()
         """By revision. The transaction keeps an entry alive, then its event, and then the retention of its pin."""
+
+    @property
+    def uncommitted_rows(self) -> int:
+        """The work of the next commit. Bytes count too, because a small request can delete long keys."""
+        return len(self.database.pending) + (self.history_bytes - self._committed_history_bytes) // _COMMIT_ROW_BYTES
+
+    def on_commit(self) -> None:
+        self.committed_revision = self.revision
+        self._committed_history_bytes = self.history_bytes
 
     @property
     def oldest_revision(self) -> int:
@@ -164,6 +176,7 @@ class MvccState:
                     self.large_puts.add(main, key, size, b"" if previous is None else previous[0])
         else:
             pending[version_row] = b""
+            self.current.has_large_rows |= size >= engine.LARGE_VALUE_BYTES
         pending[history_row] = kv
         pending[CURRENT + key] = stored
         if previous is None:
@@ -233,6 +246,7 @@ class MvccState:
             key, create_revision, mod_revision, version, KeyValue.FromString(self.current.load(stored)).value, 0
         )
         self.database.pending[CURRENT + key] = kv
+        self.current.has_large_rows |= len(kv) >= engine.LARGE_VALUE_BYTES
         self.current.replace(key, (kv, create_revision, mod_revision, version, 0))
         self.live_bytes += len(kv) - kv_size(stored)
         self.leases.detach(key, lease)

@@ -18,7 +18,7 @@ from kvorum.errors import ApiError
 from kvorum.node.apply.mvcc import plain_txn
 from kvorum.node.apply.mvcc.compaction import Compaction
 from kvorum.node.apply.mvcc.current import CachePool, CurrentKeys
-from kvorum.node.apply.mvcc.database import Cursor, Database, HistoryView, Position
+from kvorum.node.apply.mvcc.database import POINTERS_FORMAT, Cursor, Database, HistoryView, Position
 from kvorum.node.apply.mvcc.deltas import DeltaCache
 from kvorum.node.apply.mvcc.engine import MIB
 from kvorum.node.apply.mvcc.hashing import HashRun, StorageHash
@@ -140,6 +140,8 @@ class Store:
         self.mvcc = MvccState(database, current, leases, self.compaction.compacted_revision, live_bytes)
         self.compaction.pins = self.mvcc.pins
         self.migration = Migration(database)
+        if current.index and (database.format < POINTERS_FORMAT or self.migration.has_rows):
+            current.has_large_rows = True
         self.hashes_compactions = False
         """Whether compactions leave a hash however large the store is."""
         self.cursor = database.position.cursor
@@ -343,7 +345,7 @@ class Store:
         Raises the database's error; then nothing is lost, and the call can be repeated.
         """
         self.database.commit(self._stage_position(cursor))
-        self.mvcc.committed_revision = self.mvcc.revision
+        self.mvcc.on_commit()
         self.cursor = cursor
 
     def _stage_position(self, cursor: Cursor) -> Position:
@@ -406,7 +408,7 @@ class Store:
         message = RangeRequest.FromString(request)
         check_range(message)
         read = RangeRead(self.mvcc, message, self.header(), may_refer=may_refer)
-        if read.rows <= SMALL_ROWS and (response := read.step(ALL_ROWS)) is not None:
+        if read.rows * read.row_work <= SMALL_ROWS and (response := read.step(ALL_ROWS)) is not None:
             return response
         return read
 
@@ -512,7 +514,7 @@ class NamedStore(Store):
     def after_commit(self) -> None:
         self.database.pending = {}
         self.database.position = self._staged
-        self.mvcc.committed_revision = self.mvcc.revision
+        self.mvcc.on_commit()
 
     def sizes(self) -> tuple[int, int]:
         """Both count rows, because files cannot be attributed to a keyspace."""

@@ -21,6 +21,8 @@ _FIRST_ROWS: Final = 10
 _MESSAGE_BYTES: Final = 4 << 20
 """A message ends early at about this size: every open stream buffers a few."""
 
+_SLICE_BYTES: Final = 1 << 20
+
 _SORTED_ROW_BYTES: Final = 130
 """The Python objects of a row that is buffered for a sort."""
 
@@ -120,7 +122,7 @@ class RangeStream:
             if self._chunk_bytes + len(kv) > _MESSAGE_BYTES and not self.is_one_message:
                 return self.cut_message()
             slice_bytes += len(stored)
-            if slice_bytes > _MESSAGE_BYTES:
+            if slice_bytes > _SLICE_BYTES:
                 break
         if len(self._chunk) < needed:
             assert slice_bytes, "the range has fewer rows than were counted"
@@ -141,7 +143,7 @@ class RangeStream:
             kv = strip_value(stored, keep_lease=by_value) if self._request.keys_only else stored
             kvs.append((self._sort_key(KeyValue.FromString(stored)), kv))
             self.sorted_bytes += len(kv) + len(stored) * by_value + _SORTED_ROW_BYTES  # the sort key is a copy
-            if (read_bytes := read_bytes + len(stored)) > _MESSAGE_BYTES:
+            if (read_bytes := read_bytes + len(stored)) > _SLICE_BYTES:
                 break
         if kvs:
             self._start = key_of(kvs[-1][1]) + b"\0"

@@ -49,7 +49,7 @@ class TxnRead(SlicedRead):
         }
         if succeeded is not None:
             self._take_branch(succeeded)
-        self.rows = ALL_ROWS if succeeded is None else sum(read.rows for read in self._reads)
+        self.rows = ALL_ROWS if succeeded is None else sum(read.rows * read.row_work for read in self._reads)
 
     def _step_compares(self) -> bool | None:
         assert self._compares is not None

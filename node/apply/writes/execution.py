@@ -10,6 +10,9 @@ from kvorum.node.apply.machine.state_machine import StateMachine
 from kvorum.node.apply.timing import ApplyTimer
 from kvorum.node.links.frames import Frame
 
+MAX_TURN_ROWS: Final = 2000
+"""A turn also ends at this much work for the commit, which can take longer than the execution."""
+
 
 class EntryExecutor:
     def __init__(self, machine: StateMachine, timer: ApplyTimer, now: Callable[[], float]) -> None:
@@ -65,6 +68,8 @@ class EntryExecutor:
             had_begun = queue.has_begun
             machine.step_parked_requests(keyspace)
             if (now := self._now()) >= deadline or keyspace.queue is None or (had_begun and not queue.has_begun):
+                break
+            if keyspace.store.mvcc.uncommitted_rows >= MAX_TURN_ROWS:
                 break
         self._timer.observe_slice(now - started, machine.executed_requests - requests, machine.failures_by_op)
         machine.failures_by_op.clear()

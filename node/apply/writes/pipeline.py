@@ -84,7 +84,6 @@ class WritePipeline:
         self.commit_at = inf
         self.has_entries = False
         self._machine = machine
-        self._database = machine.default.store.database
         self._links = links
         self._now = host.now
         self._background_heartbeats = host.background_heartbeats
@@ -220,7 +219,7 @@ class WritePipeline:
         rows = (
             sum(machine.keyspaces.uncommitted_rows().values())
             if machine.keyspaces.named
-            else len(self._database.pending)
+            else machine.default.store.mvcc.uncommitted_rows
         )
         if (
             self.has_entries

@@ -1,0 +1,109 @@
+"""Invariant 9: a step is limited by the bytes that it passes, wherever the large values and long keys are."""
+
+from contextlib import closing
+from itertools import pairwise
+
+import pytest
+
+from kvorum.node.apply.mvcc import compares
+from kvorum.node.apply.mvcc.compaction import Compaction
+from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.ranges import RangeRead
+from kvorum.node.apply.mvcc.sliced_read import SlicedRead
+from kvorum.node.apply.mvcc.steps import Work
+from kvorum.node.apply.reads.sliced import SLICE_ROWS
+from kvorum.pb.rpc_pb2 import PutRequest
+from tests.node.apply.test_large_revision_steps import record_sizes
+from tests.worst_step import actions
+from tests.worst_step.member import MeasuredMember
+
+LARGE_ROWS = 40
+LARGE_BYTES = 300 << 10
+MAX_STEP_BYTES = 3 << 20
+"""A quarter of what the large rows hold."""
+
+
+def open_member(path, large):
+    """Its first row is a pointer to a short value, so no estimate from that row holds for the others."""
+    member = MeasuredMember(path)
+    member.send_writes([PutRequest(key=actions.key(0), value=bytes(2000))])
+    for number in range(1, 1 + LARGE_ROWS):
+        key, value = actions.key(number), bytes([number]) * LARGE_BYTES
+        member.send_writes([PutRequest(key=key, value=value) if large == "values" else PutRequest(key=key + value)])
+    return closing(member)
+
+
+@pytest.fixture(scope="module", params=["values", "keys"])
+def member(request, tmp_path_factory):
+    with open_member(tmp_path_factory.mktemp("member"), request.param) as member:
+        yield member
+
+
+@pytest.fixture(scope="module")
+def drained(tmp_path_factory):
+    """Its keys exist only at the previous revision."""
+    with open_member(tmp_path_factory.mktemp("drained"), "values") as member:
+        actions.delete(member, span="all", prev_kv=False, caller="root")
+        yield member
+
+
+def bytes_per_slice(member, **options):
+    request = actions.range_request(member, span="all", limit=0, **options)
+    read = RangeRead(member.tenant.store.mvcc, request, b"")
+    totals = [0]
+    while read.step_in_pieces(SLICE_ROWS) is None:
+        totals.append(read._read_bytes)
+    totals.append(read._read_bytes)
+    assert max(totals) > LARGE_ROWS * LARGE_BYTES or read.scanned_bytes > LARGE_ROWS * LARGE_BYTES
+    return [after - before for before, after in pairwise(totals)]
+
+
+@pytest.mark.parametrize(("order", "target"), [("NONE", "KEY"), ("ASCEND", "VALUE")])
+def test_slice_of_a_range_passes_few_large_rows(member, order, target):
+    assert max(bytes_per_slice(member, age="now", returns="values", order=order, target=target)) < MAX_STEP_BYTES
+
+
+@pytest.mark.parametrize("returns", ["values", "keys_only"])
+@pytest.mark.parametrize("target", ["KEY", "VERSION", "VALUE"])
+def test_slice_of_a_past_range_loads_few_large_values(drained, returns, target):
+    sizes = bytes_per_slice(drained, age="previous", returns=returns, order="ASCEND", target=target)
+    assert max(sizes) < MAX_STEP_BYTES
+
+
+def test_slice_of_a_sorted_stream_loads_few_large_values(drained):
+    request = actions.range_request(drained, span="all", age="previous", limit=0, returns="values", target="VALUE")
+    stream = drained.tenant.store.begin_range_stream(request.SerializeToString(), 1 << 20)
+    totals = [0]
+    while stream.step(SLICE_ROWS) is None:
+        totals.append(stream.sorted_bytes)
+    assert stream.sorted_bytes > 2 * LARGE_ROWS * LARGE_BYTES  # the rows, and their sort keys
+    assert max(after - before for before, after in pairwise(totals)) < MAX_STEP_BYTES
+
+
+def test_compares_of_large_rows_take_many_steps(member):
+    scans = compares.open_compares(member.tenant.store.mvcc, actions.compares(1, "all", "VALUE"))
+    assert len(list(compares.scans_hold(scans, Work()))) >= LARGE_ROWS * LARGE_BYTES // MAX_STEP_BYTES
+
+
+def test_lookups_in_history_make_a_short_range_sliced(tmp_path):
+    with closing(MeasuredMember(tmp_path)) as member:
+        actions.keys(member, count=384, value_bytes=8, leased=False, shape=(128,))
+        request = actions.range_request(member, span="all", age="now", limit=0, returns="values")
+        store = member.tenant.store
+        assert isinstance(store.begin_range(request.SerializeToString()), bytes)
+        request.revision = store.revision
+        actions.delete(member, span="all", prev_kv=False, caller="root")
+        for _ in range(2):  # the second finds the changed keys ready
+            assert isinstance(store.begin_range(request.SerializeToString()), SlicedRead)
+
+
+def test_long_keys_are_deleted_and_compacted_in_small_batches(tmp_path, monkeypatch):
+    with open_member(tmp_path, "keys") as member:
+        committed, compacted = [], []
+        record_sizes(monkeypatch, Database, "commit", committed, lambda database, _: sum(map(len, database.pending)))
+        record_sizes(monkeypatch, Compaction, "_delete_versions", compacted, lambda _, rows: sum(map(len, rows)))
+        actions.delete(member, span="all", prev_kv=False, caller="root")
+        actions.compact(member, age="now", physical=True)
+    for sizes in (committed, compacted):
+        assert sum(sizes) > LARGE_ROWS * LARGE_BYTES
+        assert max(sizes) < 2 * MAX_STEP_BYTES
