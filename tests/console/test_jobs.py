@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from kvorum import EtcdError
 from kvorum.client.api import USER_ADD, USER_CHANGE_PASSWORD
 from kvorum.client.operator_api import CREATE
 from kvorum.client.recipes.rollout import Report, Versions, digest_of, encode_report, report_key
@@ -266,3 +267,14 @@ def test_keyspaces_beyond_the_first_page_are_reachable_and_a_refresh_keeps_the_f
     row = page.get_by_role("button", name="k200").element_handle()
     page.wait_for_function("row => !row.isConnected", arg=row)
     assert page.evaluate("document.activeElement.textContent") == "k200"
+
+
+def test_cluster_page_names_a_full_keyspace_and_links_to_it(page, member):
+    create_keyspace(member, "roomy")
+    output(kvorumctl_command(member, "keyspace create crowded --quota=1MiB"))
+    with member.client(keyspace="crowded") as db, pytest.raises(EtcdError, match="space exceeded"):
+        for number in range(100):
+            db.put(f"k{number}", b"x" * 100_000)
+    page.goto("#/cluster")
+    page.get_by_role("link", name="crowded", exact=True).click()
+    see(page, "Showing 1 of 2")

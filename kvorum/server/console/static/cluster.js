@@ -12,12 +12,33 @@ const SOON_MS = 1000; // until every member has responded or failed
 const KEPT = 180;
 const SKEW_ENTRIES = 100; // members report at different moments, so even the leader may seem to be behind
 const SEVERE = ["no_leader", "alarm", "storage", "state"]; // the problems that make client calls fail
+const FULL_KEYSPACES = "keyspaces_no_space";
+const NAMES_EVERY_MS = 60_000; // listing all keyspaces costs far more than a refresh
+const MAX_NAMED = 10;
+
+/** The members' reports omit these names, because only root may list keyspaces. */
+async function nameFullKeyspaces(place, signal) {
+  const names = [];
+  try {
+    for (let page = { more: true, keyspaces: [{ id: "0" }] }; page.more && names.length <= MAX_NAMED; ) {
+      page = await api.get(`keyspaces?after=${page.keyspaces.at(-1).id}`, signal);
+      names.push(...page.keyspaces.filter((one) => one.alarms.includes("NOSPACE")).map((one) => one.name));
+    }
+  } catch (error) {
+    fill(place, /permission denied/.test(error.message) ? "Only the root role sees the names. " : `The names are not available: ${error.message} `);
+    return;
+  }
+  const listed = `${names.slice(0, MAX_NAMED).join(", ")}${names.length > MAX_NAMED ? " and others" : ""}`;
+  fill(place, names.length > 0 && ["Full: ", h("a", { href: "#/catalog?filter=NOSPACE" }, listed), ". "]);
+}
 
 export async function open(main, signal) {
   const samples = new Map();
   const place = h("div", {}, h("p", { className: "notice" }, "Querying the members …"));
   main.append(h("h1", {}, "Cluster"), place);
   let since = 0;
+  const fullKeyspaces = h("span", {});
+  let named = { text: "", at: 0 }; // the notice for which they were listed
 
   async function refresh() {
     const cluster = await api.get(`cluster?since=${since}`);
@@ -32,6 +53,12 @@ export async function open(main, signal) {
     since = Math.max(0, Math.min(...cluster.members.filter((one) => !one.error).map((one) => samples.get(one.id).at(-1)?.at ?? 0)));
     if (!Number.isFinite(since)) since = 0;
     draw(cluster);
+    const text = cluster.summary.notices?.find(({ kind }) => kind === FULL_KEYSPACES)?.text ?? "";
+    if (text !== named.text || performance.now() > named.at + NAMES_EVERY_MS) {
+      named = { text, at: performance.now() };
+      if (text) void nameFullKeyspaces(fullKeyspaces, signal);
+      else fill(fullKeyspaces);
+    }
     return !cluster.is_refreshing && cluster.members.every((one) => one.error !== null);
   }
 
@@ -134,6 +161,7 @@ export async function open(main, signal) {
       { className: SEVERE.includes(kind) ? "alarm" : "alarm mild" },
       h("strong", {}, `${text}.`),
       " ",
+      kind === FULL_KEYSPACES && fullKeyspaces,
       withCode(nextStep),
       alarm && [" ", button("Disarm", disarm, { "data-act": `alarm-${alarm}` })],
     );
