@@ -84,7 +84,8 @@ def get_user(read: ReadRequest) -> bytes:
 
 
 def get_role(read: ReadRequest) -> bytes:
-    return with_header(read, read.keyspace.users.role_permissions(AuthRoleGetRequest.FromString(read.body).role))
+    role = AuthRoleGetRequest.FromString(read.body).role
+    return read.keyspace.store.header() + read.keyspace.users.encode_permissions(role)
 
 
 def get_password_hash(read: ReadRequest) -> bytes:

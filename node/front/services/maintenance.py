@@ -11,8 +11,9 @@ from typing import Any, Final
 
 from kvorum import API_VERSION, errors
 from kvorum.base.protocol.methods import STATUS
-from kvorum.base.wire.call import ServerCall
+from kvorum.base.wire.call import CallbackCall, ServerCall
 from kvorum.errors import Code, Status
+from kvorum.node.front.keyspaces.calls import KeyspaceCalls
 from kvorum.node.front.member import Caller, Handler, Member, UnaryHandler, authorize_unary, with_admission
 from kvorum.node.front.services.kv import parsing, read_handler
 from kvorum.node.links.frames import Process
@@ -43,8 +44,39 @@ VERSION: Final = re.compile(
 """A semantic version; the patch number and what follows it are optional."""
 
 
+class KeyspaceStatus:
+    """Completes the Status calls of a named keyspace. Those that have shared the processes' reports also share the
+    query of the keyspace, which bypasses its windows."""
+
+    def __init__(self, calls: KeyspaceCalls) -> None:
+        self._calls = calls
+        self._reports: States | None = None
+        self._waiting: list[ServerCall] = []
+        """The calls that have got `_reports`, whose query is in flight."""
+
+    def respond(self, call: ServerCall, reports: States) -> None:
+        if reports is self._reports:
+            self._waiting.append(call)
+            return
+        self._reports, self._waiting = reports, [call]
+        on_done = partial(self._on_described, reports, self._waiting)
+        self._calls.read(CallbackCall(on_done), Op.DESCRIBE, b"", 0, INTERNAL_USER)
+
+    def _on_described(self, reports: States, waiting: list[ServerCall], description: bytes | Status) -> None:
+        if reports is self._reports:
+            self._reports, self._waiting = None, []
+        if isinstance(description, Status):
+            for call in waiting:
+                call.fail(*description)
+            return
+        response = _keyspace_status(status_response(reports[Process.RAFT], reports[Process.APPLY]), description)
+        for call in waiting:
+            call.reply(response)
+
+
 def unary_handlers(member: Member, states: StateQueries) -> dict[str, UnaryHandler]:
     calls = member.calls
+    keyspace_status = KeyspaceStatus(calls)
 
     def alarm(call: ServerCall, caller: Caller, message: bytes, request: AlarmRequest) -> None:
         if request.action not in AlarmRequest.AlarmAction.values():
@@ -74,13 +106,10 @@ def unary_handlers(member: Member, states: StateQueries) -> dict[str, UnaryHandl
             calls.slow_calls.on_call_finished(call.peer, STATUS, calls.now() - started)
             if Process.RAFT not in reports or Process.APPLY not in reports:
                 call.fail(*errors.TIMEOUT)
-                return
-            response = status_response(reports[Process.RAFT], reports[Process.APPLY])
-            if calls.keyspace_id:
-                on_described = partial(_respond_with_keyspace_status, call, response)
-                calls.read(call.then(on_described), Op.DESCRIBE, b"", 0, INTERNAL_USER)
+            elif calls.keyspace_id:
+                keyspace_status.respond(call, reports)
             else:
-                call.reply(response)
+                call.reply(status_response(reports[Process.RAFT], reports[Process.APPLY]))
 
         query_states = partial(states.query_shared, {Process.RAFT, Process.APPLY}, on_done)
         authorize_unary(member, caller, Op.IS_USER, call, query_states)
@@ -132,14 +161,14 @@ def status_response(raft: dict[str, Any], apply: dict[str, Any]) -> bytes:
     return response.SerializeToString()
 
 
-def _respond_with_keyspace_status(call: ServerCall, member_status: bytes, description: bytes) -> None:
+def _keyspace_status(member_status: bytes, description: bytes) -> bytes:
     response, keyspace = StatusResponse.FromString(member_status), Description.FromString(description)
     response.header.revision = keyspace.header.revision
     response.dbSize = response.dbSizeInUse = max(1, keyspace.used_bytes)  # etcdctl divides by it
     response.dbSizeQuota = keyspace.quota_bytes or -1
     response.errors[:] = [] if response.leader else [errors.NO_LEADER.message]
     response.errors.extend(map(_alarm_text, keyspace.alarms))
-    call.reply(response.SerializeToString())
+    return response.SerializeToString()
 
 
 def _alarm_text(alarm: AlarmMember) -> str:

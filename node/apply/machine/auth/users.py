@@ -44,7 +44,6 @@ from kvorum.pb.identity_pb2 import (
     AddWithRolesRequest,
     GrantPerUserRequest,
     RevokePerUserRequest,
-    RoleGetResponse,
     StoredRole,
     StoredUser,
     UserGetResponse,
@@ -308,18 +307,16 @@ class AuthStore:
     def has_role(self, name: str, role: str) -> bool:
         return name in self._users and role in self._users[name].roles
 
-    def role_permissions(self, role: str) -> RoleGetResponse:
-        """Raises RoleNotFound. The root role, once created, has one permission that covers all keys (A45)."""
+    def encode_permissions(self, role: str) -> bytes:
+        """A RoleGetResponse without its header. Raises RoleNotFound. The root role, once created, has one permission
+        that covers all keys (A45)."""
         found = self._require_role(role)
         if role == ROOT:
-            return RoleGetResponse(perm=[Permission(permType=Permission.READWRITE, range_end=FROM_KEY)])
-        # Both messages have the permissions in the same fields. To copy them one by one takes four times as long.
-        unnamed = StoredRole()
-        unnamed.CopyFrom(found)
-        unnamed.ClearField("name")
-        if not self.identities.enabled:
-            unnamed.ClearField("per_user")
-        return RoleGetResponse.FromString(unnamed.SerializeToString())
+            found = StoredRole(keyPermission=[Permission(permType=Permission.READWRITE, range_end=FROM_KEY)])
+        elif found.per_user and not self.identities.enabled:
+            found = StoredRole(keyPermission=found.keyPermission)
+        # Both messages have the permissions in the same fields, so a large role is encoded only once.
+        return found.SerializeToString().removeprefix(StoredRole(name=found.name).SerializeToString())
 
     def user_names(self) -> AuthUserListResponse:
         return AuthUserListResponse(users=sorted(self._users, key=str.encode))

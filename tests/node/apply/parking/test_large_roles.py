@@ -1,20 +1,25 @@
 """Roles with very many permissions are changed and merged in steps, with the results of a single step."""
 
+from contextlib import closing
 from random import Random
 
 import pytest
 
 from kvorum import errors
 from kvorum.node.apply.machine.auth import role_sets
+from kvorum.node.apply.machine.auth import users as users_module
 from kvorum.node.apply.mvcc import steps
 from kvorum.node.links.requests import INTERNAL_USER, AuthMethod, Op, pack_user
 from kvorum.node.links.watch_checks import Check, encode_checks
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
-from kvorum.pb.identity_pb2 import GrantPerUserRequest, RevokePerUserRequest
+from kvorum.pb.identity_pb2 import GrantPerUserRequest, RevokePerUserRequest, StoredRole
 from kvorum.pb.relay_pb2 import WatchVerdict
 from tests.node.apply.entries import OPS
+from tests.node.apply.machine.auth.roles import permissions_of
 from tests.node.apply.parking.member import keyspace_at, long_txn
+from tests.worst_step import actions
+from tests.worst_step.member import MeasuredMember
 
 PERMISSIONS = 120
 STEP_ROWS = 2
@@ -189,18 +194,18 @@ def test_interrupted_edit_of_a_role_takes_effect_once(member, address, edit):
     member.call(address, *(grant_per_user(b"/{user}/%d" % number) for number in range(PERMISSIONS)))
     users = keyspace_at(member, address).users
     revision = users.revision
-    before = users.role_permissions("large")
+    before = permissions_of(users, "large")
 
     member.tick_s = 1.0  # a turn has one step
     member.submit(address, EDITS[edit])
     assert keyspace_at(member, address).queue.has_begun
-    assert (users.revision, users.role_permissions("large")) == (revision, before)
+    assert (users.revision, permissions_of(users, "large")) == (revision, before)
     member.tick_s = 0.0002
     member.crash()
     member.settle()
 
     users = keyspace_at(member, address).users
-    after = users.role_permissions("large")
+    after = permissions_of(users, "large")
     assert users.revision == revision + 1
     assert after != before
     for held in (after.perm, after.per_user):
@@ -237,3 +242,13 @@ def test_role_sets_of_deleted_users_are_freed(member, address):
 
     kept = keyspace_at(member, address).users._role_sets._merges
     assert [role_set.roles for role_set in kept] == [("large", "second"), ("job19", "large")]
+
+
+def test_role_is_returned_without_parsing_or_copying_it(tmp_path, monkeypatch):
+    with closing(MeasuredMember(tmp_path)) as member:
+        actions.large_roles(member, roles=1, permissions=1000, per_user=False)
+        users = member.tenant.users
+        built = []
+        monkeypatch.setattr(users_module, "StoredRole", lambda **fields: built.append(fields) or StoredRole(**fields))
+        assert len(permissions_of(users, "role0").perm) > 1000
+    assert built == [{"name": b"role0"}]

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from hashlib import sha1
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from google.protobuf.message import Message
 
 from kvorum import API_VERSION, errors
+from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Code
 from kvorum.node.front.services import maintenance
+from kvorum.node.front.services.maintenance import KeyspaceStatus
 from kvorum.node.links.frames import Kind, Process, pack_frame, unpack_frame
 from kvorum.node.links.requests import LINEARIZABLE, READ, Op
 from kvorum.node.links.state import TIMEOUT_S, state_response
 from kvorum.pb.internal_pb2 import MemberChange
+from kvorum.pb.operator_pb2 import Description
 from kvorum.pb.rpc_pb2 import (
     DowngradeInfo,
     MemberAddRequest,
@@ -198,3 +202,19 @@ def test_MA2_status_depends_only_on_local_raft_and_apply_processes(responding: s
         assert front.sink.responses == [(5, maintenance.status_response(RAFT, APPLY))]
     else:
         assert front.sink.responses == [(5, *errors.TIMEOUT)]
+
+
+@pytest.mark.parametrize("outcome", [Description(used_bytes=7).SerializeToString(), errors.TIMEOUT])
+def test_keyspace_status_calls_that_share_reports_share_one_query(outcome):
+    queries, responses = [], []
+    shared = KeyspaceStatus(SimpleNamespace(read=lambda call, *_: queries.append(call)))
+    earlier, later = ({Process.RAFT: RAFT, Process.APPLY: APPLY} for _ in range(2))
+    for reports in (earlier, earlier, earlier, later):
+        shared.respond(CallbackCall(responses.append), reports)
+    assert len(queries) == 2
+    if outcome is errors.TIMEOUT:
+        queries[0].fail(*outcome)
+        assert responses == [outcome] * 3
+    else:
+        queries[0].reply(outcome)
+        assert [StatusResponse.FromString(response).dbSize for response in responses] == [7] * 3

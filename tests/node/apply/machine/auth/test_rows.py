@@ -6,6 +6,7 @@ from kvorum.node.links.requests import AuthMethod
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission
 from tests.node.apply.machine.auth.harness import H1, PersistedAuth, caller_of, grant
+from tests.node.apply.machine.auth.roles import permissions_of
 
 
 def populated_store():
@@ -33,7 +34,7 @@ def test_etcd_bucket_round_trip_preserves_users_and_roles():
     restored = AuthStore(from_backend(buckets[b"auth"], buckets[b"authUsers"], buckets[b"authRoles"]))
     assert (restored.enabled, restored.revision) == (True, 5)
     assert restored.user_names() == auth.users.user_names()
-    assert restored.role_permissions("r") == auth.users.role_permissions("r")
+    assert permissions_of(restored, "r") == permissions_of(auth.users, "r")
     restored.check_login("root", b"h1")
     restored.check_root(caller_of("root", 5, AuthMethod.LOGIN))
 

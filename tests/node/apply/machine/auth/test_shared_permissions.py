@@ -17,6 +17,7 @@ from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.identity_pb2 import AddPatternRequest, GrantPerUserRequest, RevokePerUserRequest
 from kvorum.pb.operator_pb2 import EnableIdentitiesRequest
 from tests.node.apply.machine.auth.harness import caller_of, grant
+from tests.node.apply.machine.auth.roles import permissions_of
 from tests.seeds import rounds, seed
 
 ROLES = ("x", "y", "z")
@@ -44,7 +45,7 @@ def random_range(random):
 def random_change(random, users):
     role, user, type_ = random.choice(ROLES), random.choice(USERS), random.randrange(3)
     template = random.choice(TEMPLATES)
-    granted = random.choice([*users.role_permissions(role).perm, Permission()]) if has_role(users, role) else None
+    granted = random.choice([*permissions_of(users, role).perm, Permission()]) if has_role(users, role) else None
     end = end_of_prefix(template) if random.random() < 0.7 else b""
     changes = (
         (8, grant(role, type_, *random_range(random))),
@@ -76,7 +77,7 @@ def model_grants(users, name, method):
         if role == "root":
             grants += [] if method == AuthMethod.FORWARDED else [(Permission.READWRITE, b"", FROM_KEY)]
             continue
-        stored = users.role_permissions(role)
+        stored = permissions_of(users, role)
         grants += [(p.permType, p.key, p.range_end) for p in stored.perm]
         for p in () if "/" in name else stored.per_user:
             key = p.key.replace(b"{user}", name.encode())

@@ -9,6 +9,7 @@ from kvorum.node.links.requests import INTERNAL_USER, AuthMethod, pack_rejected_
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.auth_pb2 import Permission, UserAddOptions
 from tests.node.apply.machine.auth.harness import H1, H2, PersistedAuth, caller_of, grant
+from tests.node.apply.machine.auth.roles import permissions_of
 
 READ, WRITE = Permission.READ, Permission.WRITE
 
@@ -194,9 +195,9 @@ def test_user_role_and_permission_lists_are_sorted(auth):
     assert list(auth.users.user_names().users) == ["ann", "root"]
     assert list(auth.users.role_names().roles) == ["Z", "reader"]
     assert list(auth.users.roles_of("ann").roles) == ["Z", "reader"]
-    assert [p.key for p in auth.users.role_permissions("reader").perm] == [b"Z", b"a"]
+    assert [p.key for p in permissions_of(auth.users, "reader").perm] == [b"Z", b"a"]
     auth(rpc.AuthRoleAddRequest(name="root"))
-    assert [(p.key, p.range_end) for p in auth.users.role_permissions("root").perm] == [(b"", FROM_KEY)]
+    assert [(p.key, p.range_end) for p in permissions_of(auth.users, "root").perm] == [(b"", FROM_KEY)]
 
 
 def test_auth_state_is_fully_restored_from_rows(auth):
@@ -204,7 +205,7 @@ def test_auth_state_is_fully_restored_from_rows(auth):
     reopened = auth.reopened()
     assert (reopened.enabled, reopened.revision) == (True, 7)
     assert reopened.user_names() == auth.users.user_names()
-    assert reopened.role_permissions("reader") == auth.users.role_permissions("reader")
+    assert permissions_of(reopened, "reader") == permissions_of(auth.users, "reader")
     assert reopened.password_hash("ann") == b"h1"
     assert reopened.permissions_for(caller_of("ann")).may_read(b"a", b"c")
     reopened.execute(rpc.AuthDisableRequest())
