@@ -17,6 +17,7 @@ from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import UnaryRoute
 from kvorum.client.recipes.rollout import Report, Versions, digest_of, encode_report, report_key
+from kvorum.server.console import replay
 from kvorum.server.console.queries import MAX_RUNNING, MAX_RUNNING_PER_CALLER, PATH, Queries
 from tests.auth import enable_auth
 from tests.console.command import Console, running_console
@@ -230,4 +231,27 @@ def test_queries_of_all_tenants_have_a_total_limit_and_a_disconnect_frees_its_sh
         await queries.settle()
         assert queries.hosts == hosts
 
+    asyncio.run(run())
+
+
+def test_replay_drops_its_reference_to_the_stream_after_a_disconnect(monkeypatch):
+    class Stream:
+        def dispatch(self, request):
+            self.exchange = request.exchange
+            self.exchange.on_disconnect = self.on_disconnect
+            self.exchange.stream_body(lambda _chunk: None, lambda: None)
+
+        def on_disconnect(self):
+            pass
+
+    async def run():
+        exchange = SimpleNamespace(method="GET", target="/", headers=[], ended=False, writable=True)
+        stream = Stream()
+        replay.replay_deletions(Request(exchange), stream, b"", b"\0", 1)
+        exchange.on_disconnect()
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert stream.exchange.on_disconnect is None
+
+    monkeypatch.setattr(replay, "PROGRESS_INTERVAL_S", 0)
     asyncio.run(run())

@@ -71,6 +71,7 @@ class _WatchExchange:
 
     def _request_progress(self, on_chunk: Callable[[bytes], None]) -> None:
         if self._is_disconnected or self._exchange.ended:
+            self.on_disconnect = None  # Breaks the reference cycle with the stream, as a real exchange does.
             return
         if self._exchange.writable and not self._is_paused:
             on_chunk(_PROGRESS_REQUEST)
