@@ -153,9 +153,10 @@ def large_values(member, count, first):
 
 @kind(HISTORIES, key_bytes=(1000, LONGEST_KEY_BYTES), leased=BOOL)
 def long_keys(member, key_bytes, leased):
-    """They take at most 8 MiB, because the one watch response with their deletion is exempt from the bound."""
+    """They take at most 3 MiB. All of them can be in one response, which is exempt from the bound: that of a watch
+    with their deletion, or that with their lease's keys."""
     lease = grant_lease(member) if leased else 0
-    for number in range(min(2000, (8 << 20) // key_bytes)):
+    for number in range((3 << 20) // key_bytes):
         member.send_writes([rpc.PutRequest(key=key(number).ljust(key_bytes, b"/"), lease=lease)])
 
 

@@ -11,22 +11,13 @@ from kvorum.node.apply.mvcc import history, steps, txn
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.past import PastVersions
 from kvorum.node.links.events import Oversized
+from tests.node.apply.call_sizes import record_sizes
 from tests.worst_step import actions
 from tests.worst_step.member import MeasuredMember
 
 KEYS = 640
 STEP_ROWS = 20
 SHARES = {"fits": 1 << 30, "fits until its values are loaded": 500 << 10, "is oversized": 200 << 10}
-
-
-def record_sizes(monkeypatch, owner, name, sizes, size_of):
-    original = getattr(owner, name)
-
-    def recording(*arguments, **options):
-        sizes.append(size_of(*arguments))
-        return original(*arguments, **options)
-
-    monkeypatch.setattr(owner, name, recording)
 
 
 @pytest.mark.parametrize("case", SHARES)

@@ -13,7 +13,7 @@ from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.steps import Work
 from kvorum.node.apply.reads.sliced import SLICE_ROWS
 from kvorum.pb.rpc_pb2 import PutRequest
-from tests.node.apply.test_large_revision_steps import record_sizes
+from tests.node.apply.call_sizes import record_sizes
 from tests.worst_step import actions
 from tests.worst_step.member import MeasuredMember
 
