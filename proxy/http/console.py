@@ -18,6 +18,7 @@ from kvorum.base.protocol.methods import RANGE
 from kvorum.base.telemetry.series import MetricValues
 from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.exchange import JSON, Exchange, Request
+from kvorum.base.wire.peer import Peer
 from kvorum.base.wire.routes import UnaryHandler
 from kvorum.errors import ApiError, Status
 from kvorum.pb.rpc_pb2 import RangeRequest, RangeResponse
@@ -47,7 +48,7 @@ class ConsoleHttp:
         self._pages = pages
         self._gateway = gateway
         self._usage = usage
-        self._queries = queries.Queries()
+        self._queries = queries.Queries(usage.find_tenant)
         self._server_kind = ServerKind.TENANT_PROXY if has_tenants else ServerKind.PROXY
 
     def handle(self, exchange: Exchange) -> None:
@@ -91,6 +92,11 @@ class UsageEndpoint:
         self._metrics = metrics
         self._spawn = spawn
         self._now = now
+
+    def find_tenant(self, peer: Peer, head: Any) -> Tenant | None:
+        """None also for a caller whose call would fail, or whose token is not checked yet."""
+        found = self._callers.tenant_at(peer, head)
+        return found if isinstance(found, Tenant) else None
 
     def serve(self, request: Request) -> None:
         head: Any = head_of(request, RANGE, None)

@@ -180,9 +180,9 @@ def test_replay_of_deletions_confirms_that_it_has_read_the_whole_history(route):
 class UnansweredQueries:
     """Queries whose reads get no response. `hosts` has the Host header of each read that has begun."""
 
-    def __init__(self):
+    def __init__(self, **options):
         self.hosts = []
-        self._queries = Queries()
+        self._queries = Queries(**options)
         self._gateway = SimpleNamespace(routes={RANGE: UnaryRoute(RANGE, self._on_read)})
 
     def _on_read(self, _call, head, _message):
@@ -217,6 +217,17 @@ def test_stalled_queries_of_one_tenant_do_not_delay_another(other):
             await queries.start("a")
         await queries.start(**other)
         assert queries.hosts == ["a"] * MAX_RUNNING_PER_CALLER + [other["host"]]
+
+    asyncio.run(run())
+
+
+def test_callers_of_one_tenant_share_its_limit():
+    async def run():
+        queries = UnansweredQueries(find_tenant=lambda _peer, head: head.authority)
+        for number in range(MAX_RUNNING):
+            await queries.start("a", [(b"authorization", b"token-%d" % number)])
+        await queries.start("b")
+        assert queries.hosts == ["a"] * MAX_RUNNING_PER_CALLER + ["b"]
 
     asyncio.run(run())
 

@@ -121,7 +121,10 @@ def _caller_of(peer: Peer, head: JsonHead) -> Hashable:
 
 
 class Queries:
-    def __init__(self) -> None:
+    """`find_tenant` identifies a caller's tenant, where the server can. All its callers then count as one."""
+
+    def __init__(self, find_tenant: Callable[[Peer, JsonHead], Hashable | None] = lambda _peer, _head: None) -> None:
+        self._find_tenant = find_tenant
         self._running = asyncio.Semaphore(MAX_RUNNING)
         self._running_by_caller = WeakValueDictionary[Hashable, asyncio.Semaphore]()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -140,7 +143,7 @@ class Queries:
         if not request.require_method("GET") or (head := head_of(request, path, None)) is None:
             return
         peer = request.exchange.peer
-        caller = _caller_of(peer, head)
+        caller = self._find_tenant(peer, head) or _caller_of(peer, head)
         task = asyncio.create_task(self._respond(request, query, Reader(route.handler, head, peer), caller))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
