@@ -117,7 +117,7 @@ docs: reference $(VENV)/installed-docs  ## build the searchable manual into site
 
 # `backup` is not in `make help`, where it would read as a command that makes one.
 $(filter-out neighbours,$(LOAD_TESTS)) backup: $(VENV)/installed-test-full
-	$(BIN)/python -m loadtest $@ $(if $(filter stack cutover,$@),$(if $(ETCD),--etcd $(ETCD))) $(ARGS)
+	$(BIN)/python -m loadtest $@ $(if $(filter stack cutover overload,$@),$(if $(ETCD),--etcd $(ETCD))) $(ARGS)
 
 # The search also runs after a row has missed its bound.
 neighbours: $(VENV)/installed-test-full

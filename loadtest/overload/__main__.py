@@ -2,7 +2,8 @@
 
 Each heavy load runs on a new cluster, directly at a member and through the proxy. It fails if kvorum exceeds a memory
 limit, fails a client that keeps reading or the quiet client, restarts, or holds an election, or if the load has not
-finished within 15 minutes.
+finished within 15 minutes. With --etcd, and no option that changes the loads, the run writes each overload table of
+docs/speed.md whose loads it includes.
 
 Each ordinary load runs on the last release without limits, and on this one at several limits. It fails if only this one
 has an error, or takes more than twice the time, in two of three runs. The writes in flight that a load's own
@@ -16,16 +17,25 @@ import tempfile
 from collections.abc import Iterator, Mapping
 from itertools import product
 from pathlib import Path
+from typing import Final
 
+from kvorum import __version__
 from kvorum.base.runtime.fd_limits import raise_fd_limit
 from loadtest import options
 from loadtest.generators import go_load
 from loadtest.harness import source_trees
 from loadtest.harness.launcher import Kind
+from loadtest.overload import tables
 from loadtest.overload.comparison import BASELINE, LIMITS_MIB, find_harm, fits
-from loadtest.overload.loads import ARRIVALS, CROWDS, LOADS, Load, mix
+from loadtest.overload.loads import ARRIVALS, CROWDS, LOADS, LOCK_ARRIVALS, Load, mix
 from loadtest.overload.ordinary import ORDINARY, draw
 from loadtest.overload.run import Result, Settings, run_arrivals, run_crowd, run_load
+
+HEAVY_OPTIONS: Final = (
+    *("commit", "kind", "target", "tenant", "front_core"),
+    *("member_mib", "proxy_mib", "sync_delay_ms", "clients", "size"),
+)
+"""With any of these, the results are not those that the manual describes."""
 
 
 def describe(result: Result, *, is_verbose: bool) -> Iterator[str]:
@@ -50,43 +60,58 @@ def describe(result: Result, *, is_verbose: bool) -> Iterator[str]:
 
 
 def report(label: str, result: Result, args: argparse.Namespace) -> Result:
-    print(f"  {label:22}" + f"\n{'':26}".join(describe(result, is_verbose=args.verbose)), flush=True)
+    print(f"  {label:21} " + f"\n{'':26}".join(describe(result, is_verbose=args.verbose)), flush=True)
     return result
 
 
-def strain(name: str, load: Load | None, args: argparse.Namespace, tree: Path | None) -> bool:
-    """Runs a heavy load, or without one the arrivals or the crowd with this name. Returns whether kvorum has passed."""
-    has_passed = True
+def servers_for(name: str, args: argparse.Namespace, tree: Path | None) -> Iterator[tuple[str, Settings]]:
+    """The servers that get the heavy load with this name, each with its label.
+
+    Unless options select one, the locks also run at the servers on which they have fared worst.
+    """
+    has_variants = name in LOCK_ARRIVALS and not (args.tenant or args.front_core)
     for kind, target in product(
         [args.kind] if args.kind else Kind, [args.target] if args.target else ("member", "proxy")
     ):
         settings = Settings(kind, target == "proxy", sync_delay_s=args.sync_delay_ms / 1000, tree=tree)
-        if kind is Kind.KVORUM and args.commit != BASELINE:
-            settings = settings._replace(member_mib=args.member_mib, proxy_mib=args.proxy_mib)
-        if name in CROWDS:
-            if not settings.through_proxy:
-                continue
-            run = functools.partial(run_crowd, CROWDS[name], settings)
-        elif load is None:
-            if kind is Kind.KVORUM and settings.through_proxy:
-                settings = settings._replace(tenant=args.tenant)
-            elif kind is Kind.KVORUM:
-                settings = settings._replace(has_front_core=args.front_core)
-            rounds = max(1, round(4 * args.size))
-            run = functools.partial(run_arrivals, ARRIVALS[name], settings, 10 * args.size, rounds)
-        elif load.applies_to(is_kvorum=kind is Kind.KVORUM, through_proxy=settings.through_proxy):
-            parts = tuple(part.scaled(args.clients, args.size) for part in load.parts)
-            tenants = load.tenants and parts[0].clients
-            run = functools.partial(run_load, load._replace(parts=parts, tenants=tenants), settings)
-        else:
+        if kind is Kind.ETCD:
+            yield f"etcd {target}", settings
             continue
+        if args.commit != BASELINE:
+            settings = settings._replace(member_mib=args.member_mib, proxy_mib=args.proxy_mib)
+        if settings.through_proxy:
+            yield tables.PROXY, settings._replace(tenant=args.tenant)
+            if has_variants:
+                yield from ((label, settings._replace(tenant=tenant)) for tenant, label in tables.TENANTS.items())
+        else:
+            yield tables.MEMBER, settings._replace(has_front_core=args.front_core)
+            if has_variants:
+                yield tables.FRONT_CORE, settings._replace(has_front_core=True)
+
+
+def run_heavy(name: str, load: Load | None, settings: Settings, args: argparse.Namespace) -> Result | None:
+    """Runs a heavy load, or without one the arrivals or the crowd with this name. None if it does not apply."""
+    if name in CROWDS:
+        return run_crowd(CROWDS[name], settings) if settings.through_proxy else None
+    if load is None:
+        return run_arrivals(ARRIVALS[name], settings, 10 * args.size, rounds=max(1, round(4 * args.size)))
+    if not load.applies_to(is_kvorum=settings.kind is Kind.KVORUM, through_proxy=settings.through_proxy):
+        return None
+    parts = tuple(part.scaled(args.clients, args.size) for part in load.parts)
+    return run_load(load._replace(parts=parts, tenants=load.tenants and parts[0].clients), settings)
+
+
+def strain(name: str, load: Load | None, args: argparse.Namespace, tree: Path | None) -> dict[str, Result]:
+    """Runs a heavy load at each of its servers. Returns the results by their labels."""
+    results = {}
+    for label, settings in servers_for(name, args, tree):
         try:
-            result = run()
+            result = run_heavy(name, load, settings, args)
         except go_load.LoadFailed as failure:  # for example, a proxy's clients wait for members that were killed
             result = Result(violations=[f"no result: {failure}"])
-        report(f"{'kvorum' if kind is Kind.KVORUM else 'etcd'} {target}", result, args)
-        has_passed = has_passed and (kind is Kind.ETCD or not result.violations)
-    return has_passed
+        if result is not None:
+            results[label] = report(label, result, args)
+    return results
 
 
 def compare(load: Load, args: argparse.Namespace, trees: Mapping[str, Path]) -> bool:
@@ -159,16 +184,22 @@ def main() -> int:
     raise_fd_limit()
     go_load.build("overload")  # so that a missing compiler does not look like a failure of each server
     failed = []
+    results: dict[str, dict[str, Result]] = {}
     with tempfile.TemporaryDirectory(prefix="kvorum-trees-") as directory:
         trees = {commit: source_trees.export(commit, Path(directory, str(n))) for n, commit in enumerate(commits)}
         for name, load in (heavy | ordinary).items():
             print(f"{name}: {load.description}" if load else name, flush=True)
-            if not (
-                strain(name, load, args, trees.get(args.commit))
-                if name in heavy
-                else compare(ordinary[name], args, trees)
-            ):
+            if name in heavy:
+                results[name] = strain(name, load, args, trees.get(args.commit))
+                has_passed = not any(run.violations for label, run in results[name].items() if "kvorum" in label)
+            else:
+                has_passed = compare(ordinary[name], args, trees)
+            if not has_passed:
                 failed.append(name)
+    if args.etcd and all(getattr(args, name) == parser.get_default(name) for name in HEAVY_OPTIONS):
+        page = source_trees.REPOSITORY / "docs" / "speed.md"
+        for table in tables.write_tables(results, f"kvorum {__version__} from a checkout, and {args.etcd}", page):
+            print(f"wrote the table of {table} in docs/speed.md")
     if failed:
         print(f"failed: {', '.join(failed)}")
     return int(bool(failed))

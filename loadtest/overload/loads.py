@@ -123,6 +123,7 @@ ARRIVALS: Final = {
     "mutex-rate": Part("arrivals", 16, {"call": "mutex", "in-flight": 16}, 0, 0),
 }
 """Calls that arrive at three times the peak rate, however many are open."""
+LOCK_ARRIVALS: Final = ("lock-rate", "mutex-rate")
 
 CROWD_CLIENTS: Final = 40_000
 CROWDS: Final = {

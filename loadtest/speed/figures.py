@@ -96,19 +96,19 @@ def _row(figure: Figure, rounds: Rounds) -> list[str]:
     return [figure.label, *medians, _ratio_cell(rounds, figure.name)]
 
 
-def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def format_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     head, *body = (f"| {' | '.join(cells)} |" for cells in (["", *columns], *rows))
     return "\n".join([head, "|---" * (len(columns) + 1) + "|", *body])
 
 
 def format_tables(results: Results) -> dict[str, str]:
     tables = {
-        load: _table(["kvorum", "etcd", "ratio"], [_row(figure, results[load]) for figure in figures])
+        load: format_table(["kvorum", "etcd", "ratio"], [_row(figure, results[load]) for figure in figures])
         for load, figures in TABLES.items()
     }
     sizes = [results[load] for load in SIZES]
     rows = [[step, *(_ratio_cell(rounds, step) for rounds in sizes)] for step in sizes[0][0]["kvorum"]]
-    return tables | {"sizes": _table(list(SIZES), rows)}
+    return tables | {"sizes": format_table(list(SIZES), rows)}
 
 
 def fill_page(page: str, blocks: Mapping[str, str]) -> str:
