@@ -44,12 +44,16 @@ REVOKE_ROWS: Final = 5
 _RANGE_ROWS: Final = 5
 """The work for each key that is put, deleted or deleted with its lease, and for opening a range."""
 
+_KEY_COPIES: Final = 6
+"""A deleted key is in three rows, each of which is built and then committed."""
+
 _FREED_PER_ROW: Final = 16
 
 _PROGRESS: Final = Struct(">QI")
 """Stored: the changes made, and the operations completed. One byte for each branch taken follows."""
 
 _JOINED_BYTES: Final = 256 << 10
+_DELETED_KEY_BYTES: Final = 128 << 10
 
 
 class TxnPath(NamedTuple):
@@ -438,7 +442,7 @@ def run_delete_range(txn: WriteTxn, request: DeleteRangeRequest) -> Steps[list[b
     while not is_last:
         keys, is_last = _next_keys(current.index.irange(start, end, (True, False)), _DELETE_ROWS)
         stored = txn.delete_sorted(keys)
-        if txn.spend(_DELETE_ROWS * len(keys), sum(map(len, keys))):
+        if txn.spend(_DELETE_ROWS * len(keys), _KEY_COPIES * sum(map(len, keys))):
             yield
         if wants_previous:
             size_bytes = repeated_field_bytes(list(map(kv_size, stored)))
@@ -482,7 +486,7 @@ def _next_keys(source: Iterator[bytes], key_rows: int) -> tuple[list[bytes], boo
     count = steps.STEP_ROWS // key_rows or 1
     keys = list(islice(source, count))
     is_last = len(keys) < count
-    while len(keys) > 1 and sum(map(len, keys)) > _JOINED_BYTES:
+    while len(keys) > 1 and sum(map(len, keys)) > _DELETED_KEY_BYTES:
         del keys[len(keys) // 2 :]
         is_last = False
     return keys, is_last
