@@ -27,6 +27,7 @@ from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch
 from kvorum.proxy.watch.versions import MemberVersion
+from kvorum.server.watch.departures import Departures
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import CohortMember
@@ -61,6 +62,7 @@ class WatchHub:
         self.call_later = call_later
         self.now = now
         self.bursts = BurstDetector(call_soon)
+        self.departures = Departures(call_soon)
         self.terms = TermTracker()
         self.version = MemberVersion(upstream, now)
         self.access = AccessReview(upstream, pools, call_soon, call_later)

@@ -43,6 +43,9 @@ MAX_HOLD_S: Final = 0.3
 BUSY_BYTES: Final = 2 << 20
 """After so many events, a shared stream requests progress. If as many precede the response, it is not keeping up."""
 
+MAX_MOVED: Final = 128
+"""At most this many watches then move, the busiest first. Thousands can be equally busy."""
+
 QUIET_S: Final = 30.0
 """A watch stays busy for this time after that many events, and for a part of it after fewer."""
 
@@ -145,9 +148,11 @@ class WatchSession:
         if self._received_bytes < BUSY_BYTES:
             return
         if self._is_unanswered:
-            min_bytes = max(self._received.values()) // 4
-            for busy_id in [item for item, received_bytes in self._received.items() if received_bytes >= min_bytes]:
-                self.stream.move(busy_id)
+            busiest = self._received.most_common(MAX_MOVED)
+            min_bytes = busiest[0][1] // 4
+            for busy_id, received_bytes in busiest:
+                if received_bytes >= min_bytes:
+                    self.stream.move(busy_id)
         self._refresh()
         self._forget_received()
 

@@ -97,7 +97,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def on_cancel(self, reason: CancelReason | None) -> None:
         if not self.is_closed:
-            self._close()
+            self._leave_tenant()
+            self._on_departure(self._hub.departures)
 
     def on_retire(self, status: Status) -> bool:
         if not self.is_retiring:
@@ -318,13 +319,16 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def _cancel(self, id_field: bytes, size_bytes: int) -> None:
         cohort = self.watches[id_field]
         key_range = None if cohort is None else cohort.spec[:2]
-        if cohort is not None:
+        self._discard_watch(id_field)
+        self._enqueue(QueuedRequest(RequestKind.CANCEL, self, key_range, size_bytes, id_field))
+
+    def _discard_watch(self, id_field: bytes) -> None:
+        if (cohort := self.watches[id_field]) is not None:
             self._remove_watch(cohort, id_field)
         elif id_field in self.pending_creates:
             self._remove_pending_create(id_field).is_canceled = True
         else:
             del self.watches[id_field]
-        self._enqueue(QueuedRequest(RequestKind.CANCEL, self, key_range, size_bytes, id_field))
 
     def _remove_pending_create(self, id_field: bytes) -> QueuedRequest:
         del self.watches[id_field]
@@ -453,15 +457,22 @@ class WatchStream(BaseWatchStream[Cohort | None]):
                     if starts.get(id_field, 0) <= group.position:  # WP4
                         yield id_field, group.last_event, group.position, header
 
+    def _leave_tenant(self) -> None:
+        """Its watches stop counting at once, so that a client at its limit can create them again on a new stream."""
+        tenant, self._tenant = self._tenant, None
+        self._delayed = []
+        if tenant is not None:
+            tenant.close_watches(self._watch_count)
+            del tenant.streams[self]
+            tenant.create_pacer.waiting.pop(self, None)
+
     def _close(self) -> None:
+        self._leave_tenant()
         cohorts = dict.fromkeys(filter(None, self.watches.values()))
         super()._close()
         relay, self._relay = self._relay, None
         if relay is not None:
             relay.close()
-        if self._tenant is not None:
-            del self._tenant.streams[self]
-            self._tenant.create_pacer.waiting.pop(self, None)
         for cohort in cohorts:
             cohort.group.remove_stream(cohort, self)
         self._hub.drop_unused([cohort.group for cohort in cohorts])

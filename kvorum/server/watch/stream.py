@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -20,6 +21,7 @@ from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
 from kvorum.base.wire.grpc.interceptors import OnWatch
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
+from kvorum.server.watch import departures
 
 MAX_PENDING: Final = 128
 MAX_PENDING_BYTES: Final = 1 << 20
@@ -203,11 +205,35 @@ class BaseWatchStream[W](ABC):
             self._close()
             self.wire.end(code, text)
 
-    def _close(self) -> None:
-        self.is_closed = True
+    def _on_departure(self, queue: departures.Departures) -> None:
+        """The wire has closed. Removing 100,000 watches at once would delay all other clients."""
+        if len(self.watches) <= departures.SLICE_WATCHES:
+            self._close()
+        else:
+            self._drop_waiting_creates()
+            queue.add(self)
+
+    def close_partly(self, max_watches: int) -> bool:
+        """See DepartedStream."""
+        if len(self.watches) > max_watches:
+            for id_field in list(islice(self.watches, max_watches)):
+                self._discard_watch(id_field)
+        elif not self.is_closed:
+            self._close()
+        return self.is_closed
+
+    @abstractmethod
+    def _discard_watch(self, id_field: bytes) -> None:
+        """Removes a watch as `_cancel` does, but without a response."""
+
+    def _drop_waiting_creates(self) -> None:
         if self._waiting is not None:
             self._waiting.close()
             self._waiting = None
+
+    def _close(self) -> None:
+        self.is_closed = True
+        self._drop_waiting_creates()
         self._release_watches(self._watch_count)
         self.watches.clear()
         self._resume_from.clear()

@@ -124,7 +124,7 @@ class WatchStream(StreamRegistrations):
     def on_cancel(self, reason: CancelReason | None) -> None:
         if not self.is_closed:
             self._deliveries.member.count_stream_failure(WATCH, reason)
-            self._close()
+            self._on_departure(self._deliveries.departures)
 
     def on_writable(self) -> None:
         if not self.is_closed:
@@ -296,8 +296,11 @@ class WatchStream(StreamRegistrations):
         self._request_marker(self._on_progress, None, size_bytes)
 
     def _cancel(self, id_field: bytes, size_bytes: int) -> None:
-        self._remove_watch(self.watches[id_field])
+        self._discard_watch(id_field)
         self._request_marker(self._on_canceled, id_field, size_bytes)
+
+    def _discard_watch(self, id_field: bytes) -> None:
+        self._remove_watch(self.watches[id_field])
 
     def _remove_watch(self, watch: ClientWatch) -> None:
         del self.watches[watch.id_field]
