@@ -94,7 +94,8 @@ def run_heavy(name: str, load: Load | None, settings: Settings, args: argparse.N
     if name in CROWDS:
         return run_crowd(CROWDS[name], settings) if settings.through_proxy else None
     if load is None:
-        return run_arrivals(ARRIVALS[name], settings, 10 * args.size, rounds=max(1, round(4 * args.size)))
+        rounds = max(1, round(4 * args.size))
+        return run_arrivals(ARRIVALS[name], settings, 10 * args.size, rounds)
     if not load.applies_to(is_kvorum=settings.kind is Kind.KVORUM, through_proxy=settings.through_proxy):
         return None
     parts = tuple(part.scaled(args.clients, args.size) for part in load.parts)
