@@ -39,7 +39,9 @@ def start(home):
 
     def start(server, *arguments):
         output = stack.enter_context((home / "log").open("ab"))
-        process = subprocess.Popen([*kvorumctl_command(server, ""), *arguments], stdout=output, stderr=output)
+        # A shell cannot trap a signal that it has inherited as ignored.
+        command = ["env", "--default-signal", *kvorumctl_command(server, ""), *arguments]
+        process = subprocess.Popen(command, stdout=output, stderr=output)
         stack.callback(process.wait)
         stack.callback(process.kill)
         return process
