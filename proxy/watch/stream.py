@@ -458,7 +458,10 @@ class WatchStream(BaseWatchStream[Cohort | None]):
                         yield id_field, group.last_event, group.position, header
 
     def _leave_tenant(self) -> None:
-        """Its watches stop counting at once, so that a client at its limit can create them again on a new stream."""
+        """Detaches the stream from its tenant, and drops its delayed requests.
+
+        Its watches stop counting at once, so that a client at its limit can create them again on a new stream.
+        """
         tenant, self._tenant = self._tenant, None
         self._delayed = []
         if tenant is not None:

@@ -116,7 +116,7 @@ async def _has_ordered_progress(core: Core) -> bool:
     try:
         status = await core.call(api.STATUS, rpc.StatusRequest())
     except EtcdError as error:
-        # An older etcd denies nobody its status, and a proxy sends it no progress requests.
+        # An older etcd gives any client its status, and a proxy sends it no progress requests.
         if error.code in (Code.PERMISSION_DENIED, Code.UNIMPLEMENTED):
             return True
         raise

@@ -14,7 +14,7 @@ class DepartedStream(Protocol):
 
 
 class Departures:
-    """Until its turn, a stream works like that of a client which discards all responses."""
+    """A queue of streams to close. Meanwhile each works like that of a client which discards all responses."""
 
     def __init__(self, call_soon: Callable[[Callable[[], None]], object]) -> None:
         self._call_soon = call_soon

@@ -206,7 +206,10 @@ class BaseWatchStream[W](ABC):
             self.wire.end(code, text)
 
     def _on_departure(self, queue: departures.Departures) -> None:
-        """The wire has closed. Removing 100,000 watches at once would delay all other clients."""
+        """Closes the stream after its wire has closed: at once if it has few watches, and otherwise in slices.
+
+        Removing 100,000 watches in one step would delay all other clients.
+        """
         if len(self.watches) <= departures.SLICE_WATCHES:
             self._close()
         else:
