@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from kvorum.base.protocol import methods as paths
+from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.upstream.interfaces import Call, Transport
 from kvorum.base.wire.grpc.reply_budget import ReplyBudget
 from kvorum.base.wire.routes import UnaryHandler
@@ -51,6 +52,7 @@ class Backend:
         cache: RangeCache,
         budget: ReplyBudget,
         pools: Pools,
+        time_share: TimeShare,
         *,
         ordered: bool,
         read_owned: Callable[[bytes], bytes | None] | None = None,
@@ -74,7 +76,7 @@ class Backend:
             call_later=loop.call_later,
             open_elsewhere=open_elsewhere,
         )
-        hub = self.hub = WatchHub(transport, pools, loop.call_soon, loop.call_later, loop.time)
+        hub = self.hub = WatchHub(transport, pools, loop.call_soon, loop.call_later, loop.time, time_share)
         self.lists = SharedLists(hub)
         self.keep_alives.terms = hub.terms = invalidator.terms
         reads = CachedReads(large_reads, callers, invalidator, self.lists, ordered=ordered, read_owned=read_owned)

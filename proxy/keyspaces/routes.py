@@ -17,6 +17,7 @@ from kvorum import errors
 from kvorum.base.protocol.methods import MEMBER_LIST
 from kvorum.base.telemetry.log import Logger
 from kvorum.base.telemetry.series import MetricValues, sum_metrics
+from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.upstream.interfaces import Transport
 from kvorum.client.leasing.transport import LeasingTransport
 from kvorum.errors import Code, Status
@@ -190,7 +191,10 @@ class Routes:
         assert keyspace.cache is not None
         callers = self._callers.for_keyspace(keyspace.name)
         ordered = self._config.serializable_ordering
-        backend = Backend(transport, callers, keyspace.cache, cluster.budget, self._pools, ordered=ordered, **options)
+        share = TimeShare(cluster.time_slices)
+        backend = Backend(
+            transport, callers, keyspace.cache, cluster.budget, self._pools, share, ordered=ordered, **options
+        )
         if self._member_list is not None:
             backend.unary[MEMBER_LIST] = self._member_list.handler(transport, callers)
         keyspace.cluster = cluster

@@ -73,6 +73,10 @@ def fields_of(ids: Ids) -> list[bytes]:
     return [ids] if isinstance(ids, bytes) else list(ids)
 
 
+def first_field_of(ids: Ids) -> bytes:
+    return ids if isinstance(ids, bytes) else next(iter(ids))
+
+
 def send_to_watches(wire: Wire, ids: Ids, reply: Reply) -> int:
     """Sends a response to watches of one stream. Returns how many were served before the stream was full."""
     if isinstance(ids, bytes):

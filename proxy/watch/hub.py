@@ -6,6 +6,7 @@ from collections.abc import Callable, Hashable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from kvorum.base.tenancy.time_slices import Steps, TimeShare
 from kvorum.base.timers import CallLater, CallSoon, Timer
 from kvorum.base.upstream.interfaces import Transport
 from kvorum.base.wire.grpc.calls import Fields
@@ -27,16 +28,12 @@ from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch
 from kvorum.proxy.watch.versions import MemberVersion
-from kvorum.server.watch.departures import Departures
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import CohortMember
 
 RETAIN_S: Final = 15.0
 """A group buffers its events for once to twice this time after a create, because creates come in storms."""
-
-RELEASE_GROUPS: Final = 128
-"""Groups that a closed stream gives up per event loop iteration: each may cancel its upstream watch."""
 
 RETIRE_BATCH_S: Final = 0.1
 """Streams that retire within this time share a progress request, whose response visits all upstream watches."""
@@ -45,6 +42,9 @@ RESTORED: Final = Status(Code.UNAVAILABLE, "the cluster was restored to an earli
 
 MAX_SESSIONS: Final = 256
 """With so many upstream streams, as in a reconnect storm, further catch-ups share one. Busy watches do so at half."""
+
+MAX_SESSION_WATCHES: Final = 2048
+"""Further watches get another upstream stream. A member pauses, resumes and probes all watches of one in a step."""
 
 
 class WatchHub:
@@ -55,14 +55,16 @@ class WatchHub:
         call_soon: CallSoon,
         call_later: CallLater,
         now: Callable[[], float],
+        time_share: TimeShare,
     ) -> None:
+        """`time_share` runs the work that grows with the number of watches."""
+        self.time_share = time_share
         self.upstream = upstream
         self.pools = pools
         self.call_soon = call_soon
         self.call_later = call_later
         self.now = now
         self.bursts = BurstDetector(call_soon)
-        self.departures = Departures(call_soon)
         self.terms = TermTracker()
         self.version = MemberVersion(upstream, now)
         self.access = AccessReview(upstream, pools, call_soon, call_later)
@@ -195,19 +197,14 @@ class WatchHub:
         return group
 
     def drop_unused(self, groups: list[Group]) -> None:
-        """`Group.drop_if_unused` for each, in slices."""
-        for _ in range(min(len(groups), RELEASE_GROUPS)):
-            groups.pop().drop_if_unused()
-        if groups:
-            self.call_soon(partial(self.drop_unused, groups))
+        """`Group.drop_if_unused` for each, in steps, because each may cancel its upstream watch."""
+        self.time_share.run(map(Group.drop_if_unused, groups))
 
     def drop(self, group: Group) -> None:
         if self.groups.get(group.spec) is group:
             del self.groups[group.spec]
             self._retained.pop(group, None)
-            if not self._retained and self._sweep_timer is not None:
-                self._sweep_timer.cancel()
-                self._sweep_timer = None
+            self._stop_sweeps_if_idle()
             group.dispose()
 
     def retain(self, group: Group) -> None:
@@ -217,11 +214,23 @@ class WatchHub:
             self._sweep_timer = self.call_later(RETAIN_S, self._sweep)
 
     def _sweep(self) -> None:
-        for group, is_recent in self._retained.items():
-            if not is_recent:
+        self._sweep_timer = self.call_later(RETAIN_S, self._sweep)
+        self.time_share.run(self._sweep_steps())
+
+    def _sweep_steps(self) -> Steps:
+        for group in list(self._retained):
+            if self._retained.get(group):
+                self._retained[group] = False
+            elif group in self._retained:
+                del self._retained[group]
                 group.end_retention()
-        self._retained = {group: False for group, is_recent in self._retained.items() if is_recent}
-        self._sweep_timer = self.call_later(RETAIN_S, self._sweep) if self._retained else None
+            yield
+        self._stop_sweeps_if_idle()
+
+    def _stop_sweeps_if_idle(self) -> None:
+        if not self._retained and self._sweep_timer is not None:
+            self._sweep_timer.cancel()
+            self._sweep_timer = None
 
     def count_events(self, events: int, watches: int) -> None:
         if watches > 1:
@@ -230,13 +239,30 @@ class WatchHub:
     # Upstream watches.
 
     def session_key(self, credentials: Fields, spec: Spec, purpose: Purpose, owner: object = None) -> SessionKey:
-        """`owner` gets a stream of its own, unless that could use up the member's --max-concurrent-streams."""
+        """Selects the stream of a new upstream watch. `owner` gets a stream of its own, and so do the watches beyond
+        a full one, unless that could use up the member's --max-concurrent-streams."""
         key, sessions = SessionKey(credentials, spec.namespace, purpose, owner), self.sessions
-        if owner is None or key in sessions:
+        if owner is not None and key not in sessions:
+            max_sessions = MAX_SESSIONS // 2 if purpose is Purpose.BUSY else MAX_SESSIONS
+            if len(sessions) >= max_sessions or not self._has_spare_streams():
+                key = key._replace(owner=None)
+        return self._first_with_capacity(key)
+
+    def _first_with_capacity(self, key: SessionKey) -> SessionKey:
+        """The first shard from this one on that is not full. It reuses the session's own key object, for
+        `WatchStream.serving_sessions`."""
+        session = self.sessions.get(key)
+        if session is None:
             return key
-        max_sessions = MAX_SESSIONS // 2 if purpose is Purpose.BUSY else MAX_SESSIONS
-        may_add = len(sessions) < max_sessions and any(item.stream.has_spare_streams for item in sessions.values())
-        return key if may_add else key._replace(owner=None)
+        while len(session.stream.watches) >= MAX_SESSION_WATCHES:
+            following = self.sessions.get(session.next_shard)
+            if following is None:
+                return session.next_shard if self._has_spare_streams() else session.key
+            session = following
+        return session.key
+
+    def _has_spare_streams(self) -> bool:
+        return any(session.stream.has_spare_streams for session in self.sessions.values())
 
     def open_upstream(self, watch: UpstreamWatch) -> UpstreamWatch:
         if not self.sessions:

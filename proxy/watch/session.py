@@ -92,6 +92,7 @@ class WatchSession:
     def __init__(self, hub: WatchHub, key: SessionKey) -> None:
         self._hub = hub
         self.key = key
+        self.next_shard = key._replace(shard=key.shard + 1)
         self._closed = False
         self._timers: dict[str, Timer] = {}
         self.stream = UpstreamWatchStream(self, self._open_stream)
@@ -188,6 +189,11 @@ class WatchSession:
         is_retry_soon = "progress" in self._timers and self._progress_backoff_s <= 4 * PROGRESS_BACKOFF.first_s
         if not (self._is_unanswered and is_retry_soon):
             self._restart_progress_requests()
+
+    @property
+    def has_open_progress_request(self) -> bool:
+        """Whether it is a shared stream whose last progress request has had no response yet."""
+        return self._is_unanswered and self.key.purpose is Purpose.SHARED
 
     def remove_waiter(self, waiter: ProgressWaiter) -> None:
         self._waiting.pop(waiter, None)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import batched, islice
 from math import inf
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
@@ -16,6 +17,7 @@ from kvorum.base.protocol.watch_replies import (
     encode_compacted,
     encode_rejected,
 )
+from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.wire.grpc.calls import Fields
 from kvorum.base.wire.routes import CancelReason
 from kvorum.errors import PERMISSION_DENIED, ApiError, Status
@@ -24,7 +26,7 @@ from kvorum.proxy.callers.checks import credentials_of
 from kvorum.proxy.namespaces.namespace import Namespace
 from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.batch import Batch, header_field
-from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Wire, fields_of
+from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Wire, fields_of, first_field_of
 from kvorum.proxy.watch.oversized import Relay
 from kvorum.proxy.watch.requests import QueuedRequest, RequestKind
 from kvorum.proxy.watch.session import WatchSession
@@ -33,7 +35,7 @@ from kvorum.proxy.watch.states import Authorization
 from kvorum.proxy.watch.upstream_stream import LOGIN_ERRORS, LOGIN_NEEDED
 from kvorum.server.watch.options import RESUMED, flags_of
 from kvorum.server.watch.resume_order import ResumeOrder
-from kvorum.server.watch.stream import BaseWatchStream, rejection_text
+from kvorum.server.watch.stream import STEP_WATCHES, BaseWatchStream, rejection_text
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.hub import WatchHub
@@ -43,6 +45,8 @@ SHARE_BYTES: Final = 8 << 10
 
 IDLE_S: Final = 0.5
 """How long a writable stream waits for a watch that gets its events from the member, before all others resume."""
+
+_Resume = Callable[[Sequence[Cohort]], None]
 
 
 class WatchStream(BaseWatchStream[Cohort | None]):
@@ -59,6 +63,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     """The last cohort that has reserved the stream for a response from the member."""
     _was_full: bool | None = None
     """Whether the stream has been full since the timer for `IDLE_S` started; None without that timer."""
+    _next_pass: _Resume | None = None
+    """How the scheduled pass over very many parked cohorts resumes them, unless it has begun."""
 
     def __init__(
         self,
@@ -98,7 +104,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def on_cancel(self, reason: CancelReason | None) -> None:
         if not self.is_closed:
             self._leave_tenant()
-            self._on_departure(self._hub.departures)
+            self._on_departure(self._hub.time_share)
 
     def on_retire(self, status: Status) -> bool:
         if not self.is_retiring:
@@ -113,24 +119,54 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self._was_full = True
         if self.parked_cohorts and len(self.watches) > 1:
             self._order = self._order or ResumeOrder()
-            self._order.on_writable(self.parked_cohorts.values(), self._hub.now())
+            self._order.on_writable(list(islice(self.parked_cohorts.values(), STEP_WATCHES)), self._hub.now())
         else:
             self._order = self._catch_up = None
         self._resume_in_order()
 
+    def _visit_parked(self, resume: _Resume) -> None:
+        """Passes the parked cohorts to `resume`. Very many go in steps, the longest parked first."""
+        if len(self.parked_cohorts) <= STEP_WATCHES:
+            resume(list(self.parked_cohorts.values()))
+            return
+        is_scheduled = self._next_pass is not None
+        self._next_pass = resume
+        if not is_scheduled:
+            share = self._hub.time_share
+            share.defer(partial(share.run, self._pass_over_parked()))  # later calls of this iteration share the pass
+
+    def _pass_over_parked(self) -> Steps:
+        """It ends once the stream is full, because `on_writable` begins another."""
+        resume, self._next_pass = self._next_pass, None
+        assert resume is not None
+        for cohorts in batched(list(self.parked_cohorts.values()), STEP_WATCHES, strict=False):
+            if self.is_closed or not self.wire.writable:
+                return
+            resume(cohorts)
+            yield
+
     def _resume_in_order(self) -> None:
         """Resumes parked watches until the stream is full, or reserved for a response from the member."""
+        self._visit_parked(self._resume_in_rounds)
+
+    def _resume_in_rounds(self, cohorts: Sequence[Cohort]) -> None:
         order = self._order
         if order is None or order.pace.is_fast:
-            self.resume()
+            self._resume_together(cohorts)
         else:
-            self._resume_each([cohort for cohort in self.parked_cohorts.values() if not self._has_events(cohort)])
-            while self._may_serve() and (ready := list(filter(self._has_events, self.parked_cohorts.values()))):
+            self._resume_each([cohort for cohort in cohorts if not self._has_events(cohort)])
+            id_fields = [first_field_of(cohort.members[self]) for cohort in cohorts if self._is_parked(cohort)]
+            while self._may_serve() and (ready := self._ready_cohorts(id_fields)):
                 for cohort in order.next_round(ready):
                     if self._may_serve() and self._is_parked(cohort):
                         self._serve_share(order, cohort)
             self._resume_each(())
         self._note_if_full()
+
+    def _ready_cohorts(self, id_fields: list[bytes]) -> list[Cohort]:
+        """The parked cohorts of these watches that have events to send. A watch has another one after each share."""
+        cohorts = dict.fromkeys(filter(None, map(self.watches.get, id_fields)))
+        return [cohort for cohort in cohorts if cohort.phase is CohortPhase.PARKED and self._has_events(cohort)]
 
     def _has_events(self, cohort: Cohort) -> bool:
         is_authorized = cohort.authorization is Authorization.VALID and self not in cohort.group.suspects
@@ -158,7 +194,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         buffer, start = cohort.group.buffer, cohort.next_revision
         if start > buffer.floor:
             order.on_served(cohort.spec, sum(item.size_bytes for item in buffer.since(start, SHARE_BYTES)), start)
-        id_field = fields_of(cohort.members[self])[0]
+        id_field = first_field_of(cohort.members[self])
         self._resume_cohort(cohort, SHARE_BYTES)
         joined = self.watches.get(id_field)
         if joined is not None and joined.phase is CohortPhase.BEHIND:
@@ -185,7 +221,10 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def resume(self) -> None:
         """Resumes each parked watch from its revision."""
-        self._resume_each(sorted(self.parked_cohorts.values(), key=attrgetter("next_revision")))
+        self._visit_parked(self._resume_together)
+
+    def _resume_together(self, cohorts: Sequence[Cohort]) -> None:
+        self._resume_each(sorted(cohorts, key=attrgetter("next_revision")))
 
     def _resume_each(self, cohorts: Iterable[Cohort]) -> None:
         for cohort in cohorts:
@@ -210,7 +249,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def _start_relay(self, cohort: Cohort) -> None:
         """The watch stays parked meanwhile. After a change of the round, the member authorizes the relay."""
         if self._relay is None and self.wire.writable:
-            id_field = fields_of(cohort.members[self])[0]
+            id_field = first_field_of(cohort.members[self])
             on_done = partial(self._on_relayed, cohort, id_field)
             self._relay = Relay(self, cohort, id_field, on_done)
             self._relay.start()
@@ -378,8 +417,9 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self.on_progress_timeout()
 
     def serving_sessions(self) -> dict[WatchSession, int]:
-        groups = {cohort.group: None for cohort in self.watches.values() if cohort is not None}
-        return {self._hub.sessions[group.upstream.key]: 0 for group in groups if group.upstream is not None}
+        upstreams = (cohort.group.upstream for cohort in self.watches.values() if cohort is not None)
+        keys = {id(upstream.key): upstream.key for upstream in upstreams if upstream is not None}  # hashing is slow
+        return {self._hub.sessions[key]: 0 for key in keys.values()}
 
     def _stop_waiting(self) -> None:
         sessions, self._sessions = self._sessions, {}
@@ -390,6 +430,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         """Reports a revision up to which all watches are complete (WP6). While keys are written, each upstream stream
         responds with another revision. Any of them is recent enough."""
         self._sessions[session] = self._sessions[session] or revision
+        if len(self.watches) > STEP_WATCHES and any(item.has_open_progress_request for item in self._sessions):
+            return  # very many watches are on many streams, and are visited only after the last response
         complete = self._complete_revision()
         if complete >= min(filter(None, self._sessions.values())):
             self._stop_waiting()
@@ -420,14 +462,15 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def _complete_revision(self) -> int:
         """The revision that all watches have reached; 0 unless they are live and none starts just after it (WP4). A
         watch may be further ahead only if the client cannot know that: it would resume from this revision."""
-        cohorts = set(self.watches.values())
-        groups = [cohort.group for cohort in cohorts if cohort is not None and cohort.phase is CohortPhase.LIVE]
-        revision = min((group.position for group in groups), default=0)
+        live = CohortPhase.LIVE
+        groups = [cohort.group for cohort in self.watches.values() if cohort is not None and cohort.phase is live]
+        if not groups or len(groups) < len(self.watches):
+            return 0
+        revision: int = min(map(attrgetter("position"), groups))
         known = max(self._min_progress, self._last_start)
-        is_ahead = any(
-            min(item.position, max(known, item.last_event, item.last_notified)) > revision for item in groups
-        )
-        return 0 if is_ahead or len(groups) < len(cohorts) or revision + 1 == self._last_start else revision
+        further = (group for group in groups if group.position > revision)
+        is_ahead = any(max(known, group.last_event, group.last_notified) > revision for group in further)
+        return 0 if is_ahead or revision + 1 == self._last_start else revision
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
         header = header_field(reply.header) if reply.HasField("header") else b""

@@ -67,6 +67,8 @@ class SessionKey(NamedTuple):
     purpose: Purpose
     owner: object
     """The client's stream that catches up, or the group that is busy. None if the stream is shared."""
+    shard: int = 0
+    """Numbers the streams that differ in nothing else, because each takes a limited number of watches."""
 
 
 class UpstreamWatch:

@@ -168,7 +168,7 @@ def leases(member, count, with_keys):
         member.send_writes(rpc.PutRequest(key=key(lease), lease=lease) for lease in ids)
 
 
-@kind(HISTORIES, count=(100, 1000, 10_000), ranges=("same", "keys", "overlapping"), prev_kv=BOOL)
+@kind(HISTORIES, count=(100, 1000, 10_000, 100_000), ranges=("same", "keys", "overlapping"), prev_kv=BOOL)
 def watches(member, count, ranges, prev_kv):
     def span(number):
         return {"same": SPANS["prefix"], "keys": (key(number), b""), "overlapping": (b"k/", key(number + 1))}[ranges]

@@ -20,6 +20,9 @@ count as quiet while it waits for the others."""
 
 MIN_RECENT_BYTES: Final = 16
 
+MAX_RECENT_WATCHES: Final = 4096
+"""With more, the recent bytes are forgotten, so that their decay stays a short step."""
+
 STRICT_ROUNDS: Final = 8
 """After so many rounds without a pause, the client keeps up, and each round resumes twice as many."""
 
@@ -75,6 +78,8 @@ class ResumeOrder:
     def on_writable(self, parked: Collection[ParkedWatch], now: float) -> None:
         self.pace.on_writable(now, min((item.next_revision for item in parked), default=0))
         self._rounds = 0
+        if len(self._recent_bytes) > MAX_RECENT_WATCHES:
+            self._recent_bytes = {}
         self._recent_bytes = {key: size * DECAY for key, size in self._recent_bytes.items() if size > MIN_RECENT_BYTES}
 
     def next_round[P: ParkedWatch](self, parked: Collection[P]) -> list[P]:

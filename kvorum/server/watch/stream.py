@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -15,17 +16,20 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.base.protocol.ranges import FROM_KEY
 from kvorum.base.protocol.watch_replies import DUPLICATE_ID, EMPTY_RANGE, watch_id_field
+from kvorum.base.tenancy.time_slices import Steps, TimeShare
 from kvorum.base.wire.admission.accounts import CONNECTIONS
 from kvorum.base.wire.admission.waiters import Waiters
 from kvorum.base.wire.admission.watches import WaitingWatches, watch_bytes
 from kvorum.base.wire.grpc.interceptors import OnWatch
-from kvorum.base.wire.routes import ReplyStream
+from kvorum.base.wire.routes import CancelReason, ReplyStream
 from kvorum.pb.rpc_pb2 import WatchCreateRequest, WatchRequest
-from kvorum.server.watch import departures
 
 MAX_PENDING: Final = 128
 MAX_PENDING_BYTES: Final = 1 << 20
 """Limits on a stream's pending requests and their bytes; at either, the stream is no longer read."""
+
+STEP_WATCHES: Final = 256
+"""A step removes or resumes this many watches of a stream, in 2 to 10 us each."""
 
 _SMALL_IDS: Final = {watch_id: watch_id_field(watch_id) for watch_id in range(4096)}
 
@@ -96,7 +100,12 @@ class BaseWatchStream[W](ABC):
     def _may_send_events(self) -> bool: ...
 
     def _on_bad_message(self, status: errors.Status) -> None:
-        self.end(*status)
+        self.wire.end(*status)
+        self.on_cancel(CancelReason.BAD_MESSAGE)
+
+    @abstractmethod
+    def on_cancel(self, reason: CancelReason | None) -> None:
+        """The wire has closed."""
 
     def _on_memory_for(self, message: bytes) -> None:
         self.on_message(message, has_waited=True)
@@ -205,25 +214,24 @@ class BaseWatchStream[W](ABC):
             self._close()
             self.wire.end(code, text)
 
-    def _on_departure(self, queue: departures.Departures) -> None:
-        """Closes the stream after its wire has closed: at once if it has few watches, and otherwise in slices.
+    def _on_departure(self, share: TimeShare | None) -> None:
+        """Closes the stream after its wire has closed: in steps of the tenant's `share` if it has many watches.
 
-        Removing 100,000 watches in one step would delay all other clients.
+        Meanwhile it works like the stream of a client that discards all responses.
         """
-        if len(self.watches) <= departures.SLICE_WATCHES:
+        if share is None or len(self.watches) <= STEP_WATCHES:
             self._close()
         else:
             self._drop_waiting_creates()
-            queue.add(self)
+            share.defer(partial(share.run, self._close_in_steps()))  # the caller may be iterating over its watches
 
-    def close_partly(self, max_watches: int) -> bool:
-        """See DepartedStream."""
-        if len(self.watches) > max_watches:
-            for id_field in list(islice(self.watches, max_watches)):
+    def _close_in_steps(self) -> Steps:
+        while len(self.watches) > STEP_WATCHES:
+            for id_field in list(islice(self.watches, STEP_WATCHES)):
                 self._discard_watch(id_field)
-        elif not self.is_closed:
+            yield
+        if not self.is_closed:
             self._close()
-        return self.is_closed
 
     @abstractmethod
     def _discard_watch(self, id_field: bytes) -> None:

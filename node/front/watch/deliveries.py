@@ -38,7 +38,6 @@ from kvorum.node.links.watches import (
     encode_continue,
     encode_create,
 )
-from kvorum.server.watch.departures import Departures
 from kvorum.server.watch.options import FRAGMENT, RESUMED
 
 if TYPE_CHECKING:
@@ -121,7 +120,6 @@ class Deliveries:
         """When a full stream, or one that a proxy shares, last closed."""
         self._send = send
         self._call_soon = call_soon
-        self.departures = Departures(call_soon)
         self._call_later = call_later
         self._random = random
         self._progress_interval_s = progress_interval_s

@@ -117,14 +117,10 @@ class WatchStream(StreamRegistrations):
 
     # transport callbacks
 
-    def _on_bad_message(self, status: Status) -> None:
-        self._deliveries.member.count_stream_failure(WATCH, CancelReason.BAD_MESSAGE)
-        self.end(*status)
-
     def on_cancel(self, reason: CancelReason | None) -> None:
         if not self.is_closed:
             self._deliveries.member.count_stream_failure(WATCH, reason)
-            self._on_departure(self._deliveries.departures)
+            self._on_departure(self._deliveries.member.time_share)
 
     def on_writable(self) -> None:
         if not self.is_closed:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvorum import errors
+from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.upstream import encode_metadata
 from kvorum.base.wire.grpc.calls import CallHandler, Fields, UnaryDone
 from kvorum.errors import Code
@@ -265,7 +266,10 @@ class ProxyWorld:
         self.tenant: Tenant | None = None
         clock = self.member.clock
         self.pools = Pools(pool_on(clock))
-        self.hub = WatchHub(self.upstream, self.pools, self.soon.append, clock.call_later, clock.time)
+        self.work_time = clock.time
+        """The clock by which the hub's slices end. By default it stands still, so that none does."""
+        share = TimeShare(TimeSlices(self.soon.append, lambda: self.work_time()))
+        self.hub = WatchHub(self.upstream, self.pools, self.soon.append, clock.call_later, clock.time, share)
         self.resolve = lambda _, head: Caller(encode_metadata(head.metadata), self.prefix, self.tenant)
         self.upstream.listeners.append(self.hub.reconnect)
         self.fronts = [self]

@@ -14,7 +14,8 @@ from kvorum.node.watch import large, registry
 from kvorum.proxy.forward import pools
 from kvorum.proxy.lease import encoding
 from kvorum.proxy.settings import dialing
-from kvorum.proxy.watch import buffer, hub, oversized, session
+from kvorum.proxy.watch import buffer, hub, oversized, session, stream
+from kvorum.server.watch import stream as base_stream
 
 _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((shares,), "events", (128 << 10, 256 << 10, 256 << 10, 1024 << 10)),
@@ -33,6 +34,8 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((dialing,), "SHARED_WINDOW_BYTES", (32 << 10,)),
     ((session,), "BUSY_BYTES", (16 << 10, 64 << 10)),
     ((hub,), "RETAIN_S", (0.5, 0.5, 15.0)),
+    ((hub,), "MAX_SESSION_WATCHES", (1, 3, 2048)),
+    ((base_stream, stream), "STEP_WATCHES", (1, 2, 256)),
     ((deliveries, shared_streams), "SMALL_BYTES", (1 << 10,)),
     ((shared_streams,), "BUSY_BYTES", (4 << 10, 32 << 10)),
     ((shared_streams,), "LARGE_BYTES", (64 << 10,)),
