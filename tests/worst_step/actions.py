@@ -40,6 +40,9 @@ LARGEST_VALUE_BYTES = 1535 << 10
 LONGEST_KEY_BYTES = 16 << 10
 """The bound is promised up to this size. RocksDB copies whole keys in each seek, and in its lists of files."""
 
+MAX_OVERLAPPING_RANGES = 10_000
+"""The bound is promised up to this many distinct watched ranges around one key. An event matches them in one step."""
+
 LEASE = 1
 TTL_S = 1_000_000
 NO_PASSWORD = {"no_password": True}
@@ -173,6 +176,8 @@ def watches(member, count, ranges, prev_kv):
     def span(number):
         return {"same": SPANS["prefix"], "keys": (key(number), b""), "overlapping": (b"k/", key(number + 1))}[ranges]
 
+    if ranges == "overlapping":
+        count = min(count, MAX_OVERLAPPING_RANGES)
     first = member.last_handle + 1
     member.last_handle += count
     member.send_watches(Create(first + number, *span(number), 0, PREV * prev_kv) for number in range(count))
