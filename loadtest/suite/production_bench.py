@@ -33,7 +33,7 @@ STEPS = {
     "update-8": Step("update", 8, 8000, watched_member=0),
     "update-64": Step("update", 64, 20000, watched_member=0),
     "replay-watched": Step("replay", 1, 20000, watched_member=0),
-    "replay": Step("replay", 1, 20000, watched_member=1),
+    "replay": Step("replay", 1, 20000, watched_member=-1),
     "get-8": Step("get", 8, 20000),
     "get-64": Step("get", 64, 40000),
     "list": Step("list", 1, 0),

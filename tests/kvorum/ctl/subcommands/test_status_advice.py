@@ -154,10 +154,10 @@ def test_invalid_secret_and_each_stage_of_a_replacement_are_problems(tmp_path):
         (remove,) = operator.advice("unreachable")
         wait_for(lambda: operator.attempt(remove).status == 0)  # the others must have been connected for a while
         (add,) = operator.advice("two_voters", NAME=third.name, URL=f"https://{third.peer_address}")
-        wait_for(lambda: operator.attempt(add).status == 0)
+        wait_for(lambda: operator.attempt(f"{add} --learner").status == 0)  # otherwise it would vote by itself
         third.wipe()
         third.launch()
-        wait_for(lambda: "member promote" in operator.attempt("cluster status").out)
+        wait_for(lambda: operator.advice("two_voters"))  # there is no command until the learner has started
         (promote,) = operator.advice("two_voters")
         wait_for(lambda: operator.attempt(promote).status == 0)
         operator.wait_until_well()

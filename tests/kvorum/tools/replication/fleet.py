@@ -62,6 +62,8 @@ class Cluster(Member):
 
     def reset(self):
         self._start_time = self.time
+        # A call takes no time, so a pause between two slices would never end. Earlier runs leave deleted rows to pass.
+        self.shell.components.compactions.default.sleep_interval_s = 0.0
         replies = self.shell.links.outlet(FRONT, frames.Kind.REPLIES)
         replies.on_credit(replies.position + WINDOW_BYTES)  # No front returns credit, which long rounds would use up.
         for entry in self.entries(tombstones=True):
