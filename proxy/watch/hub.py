@@ -24,6 +24,7 @@ from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
 from kvorum.proxy.watch.retirement import ProxyRetirement
 from kvorum.proxy.watch.session import LEADER_SESSION, WatchSession
+from kvorum.proxy.watch.shards import Shards
 from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch
@@ -75,6 +76,8 @@ class WatchHub:
         self.endpoint_changes = 0
         self.groups: dict[Spec, Group] = {}
         self.sessions: dict[SessionKey, WatchSession] = {}
+        self._shards: dict[SessionKey, Shards] = {}
+        """By the key of the first shard."""
         self.queues: dict[Fields, RequestQueue] = {}
         self.subscribers: dict[CohortMember, None] = {}
         """Client streams, and the observers of shared lists."""
@@ -132,7 +135,7 @@ class WatchHub:
         if stream in self._leader_streams:
             del self._leader_streams[stream]
             if not self._leader_streams:
-                self.sessions.pop(LEADER_SESSION).close()
+                self._close_session(self.sessions.pop(LEADER_SESSION))
 
     def enqueue(self, request: QueuedRequest) -> None:
         metadata = request.stream.metadata
@@ -250,14 +253,17 @@ class WatchHub:
 
     def _first_with_capacity(self, key: SessionKey) -> SessionKey:
         """The first shard from this one on that is not full. It reuses the session's own key object, for
-        `WatchStream.serving_sessions`."""
+        `WatchStream.serving_sessions`.
+
+        etcd gets no further shards. It serves each stream on its own, so while keys are written, their progress
+        responses rarely have one revision."""
         session = self.sessions.get(key)
         if session is None:
             return key
         while len(session.stream.watches) >= MAX_SESSION_WATCHES:
             following = self.sessions.get(session.next_shard)
             if following is None:
-                return session.next_shard if self._has_spare_streams() else session.key
+                return session.next_shard if self.version.is_kvorum and self._has_spare_streams() else session.key
             session = following
         return session.key
 
@@ -281,10 +287,18 @@ class WatchHub:
             del self.sessions[session.key]
             if self.sessions.keys() <= {LEADER_SESSION}:
                 self.progress_revision = 0
-            session.close()
+            self._close_session(session)
+
+    def _close_session(self, session: WatchSession) -> None:
+        if session.shards is not None and len(session.shards.sessions) == 1:
+            del self._shards[session.key._replace(shard=0)]
+        session.close()
 
     def _session(self, key: SessionKey) -> WatchSession:
         session = self.sessions.get(key)
         if session is None:
-            session = self.sessions[key] = WatchSession(self, key)
+            shards = None
+            if key.purpose is Purpose.SHARED:
+                shards = self._shards.setdefault(key._replace(shard=0), Shards(self.call_soon, self.call_later))
+            session = self.sessions[key] = WatchSession(self, key, shards)
         return session

@@ -21,6 +21,7 @@ from kvorum.errors import Code, Status
 from kvorum.proxy.callers.checks import REQUIRE_LEADER
 from kvorum.proxy.watch.loss_sweep import LossSweep
 from kvorum.proxy.watch.oversized import RENEW_PIN_S
+from kvorum.proxy.watch.shards import Shards
 from kvorum.proxy.watch.states import UpstreamState
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch, UpstreamWatchStream
 
@@ -89,10 +90,14 @@ class ProgressWaiter(Protocol):
 
 
 class WatchSession:
-    def __init__(self, hub: WatchHub, key: SessionKey) -> None:
+    def __init__(self, hub: WatchHub, key: SessionKey, shards: Shards | None) -> None:
         self._hub = hub
         self.key = key
         self.next_shard = key._replace(shard=key.shard + 1)
+        self.shards = shards
+        """None unless it is a shared stream."""
+        if shards is not None:
+            shards.sessions[self] = None
         self._closed = False
         self._timers: dict[str, Timer] = {}
         self.stream = UpstreamWatchStream(self, self._open_stream)
@@ -118,6 +123,8 @@ class WatchSession:
     def close(self) -> None:
         self._closed = True
         self.stream.dispose()
+        if self.shards is not None:
+            self.shards.remove(self)
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
@@ -195,6 +202,10 @@ class WatchSession:
         """Whether it is a shared stream whose last progress request has had no response yet."""
         return self._is_unanswered and self.key.purpose is Purpose.SHARED
 
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self._waiting)
+
     def remove_waiter(self, waiter: ProgressWaiter) -> None:
         self._waiting.pop(waiter, None)
 
@@ -224,12 +235,14 @@ class WatchSession:
                 waiter.on_progress_timeout()
         if not self._waiting and not (self.key.purpose is Purpose.CATCH_UP and self.stream.watches):
             return
-        if self._waiting or any(watch.is_created for watch in self.stream.watches):
-            self._send_progress_request()
+        if self.shards is not None and len(self.shards.sessions) > 1:
+            self.shards.request_progress()
+        elif self._waiting or any(watch.is_created for watch in self.stream.watches):
+            self.send_progress_request()
         self._set_timer("progress", self._progress_backoff_s, self._retry_progress_request)
         self._progress_backoff_s = PROGRESS_BACKOFF.after(self._progress_backoff_s)
 
-    def _send_progress_request(self) -> None:
+    def send_progress_request(self) -> None:
         """Only to a member whose responses can be trusted. It queries the version if that is not known."""
         version = self._hub.version
         if version.has_ordered_progress is None:
@@ -248,7 +261,7 @@ class WatchSession:
 
     def _refresh(self) -> None:
         """Advances the groups' positions while there are no events."""
-        self._send_progress_request()
+        self.send_progress_request()
         self._schedule_refresh()
 
     def _schedule_refresh(self) -> None:
@@ -260,6 +273,8 @@ class WatchSession:
     def on_upstream_progress(self, covered: int, revision: int, header: bytes) -> None:
         """All watches created before progress request `covered` are complete up to the revision."""
         self._is_unanswered = False
+        if self.shards is not None:
+            self.shards.on_response(self)
         if covered > self._held_after:
             self._cancel_timer("hold")
             self.stream.release_creates()

@@ -46,6 +46,9 @@ SHARE_BYTES: Final = 8 << 10
 IDLE_S: Final = 0.5
 """How long a writable stream waits for a watch that gets its events from the member, before all others resume."""
 
+_AHEAD: Final = -1
+"""No revision is complete, because one upstream stream has delivered an event beyond another's position."""
+
 _Resume = Callable[[Sequence[Cohort]], None]
 
 
@@ -65,6 +68,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     """Whether the stream has been full since the timer for `IDLE_S` started; None without that timer."""
     _next_pass: _Resume | None = None
     """How the scheduled pass over very many parked cohorts resumes them, unless it has begun."""
+    _responded: frozenset[WatchSession] = frozenset()
+    """The upstream streams that have reported progress since very many watches were last visited for it."""
 
     def __init__(
         self,
@@ -423,6 +428,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def _stop_waiting(self) -> None:
         sessions, self._sessions = self._sessions, {}
+        self._responded = frozenset()
         for session in sessions:
             session.remove_waiter(self)
 
@@ -430,8 +436,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         """Reports a revision up to which all watches are complete (WP6). While keys are written, each upstream stream
         responds with another revision. Any of them is recent enough."""
         self._sessions[session] = self._sessions[session] or revision
-        if len(self.watches) > STEP_WATCHES and any(item.has_open_progress_request for item in self._sessions):
-            return  # very many watches are on many streams, and are visited only after the last response
+        if len(self.watches) > STEP_WATCHES and not self._is_visit_due(session):
+            return
         complete = self._complete_revision()
         if complete >= min(filter(None, self._sessions.values())):
             self._stop_waiting()
@@ -443,6 +449,17 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self.wire.send(reply.SerializeToString())
         elif self.serving_sessions().keys() - self._sessions.keys():  # a watch has moved
             self.await_progress()
+        elif complete == _AHEAD and session.shards is not None and session.shards.have_responded(self._sessions):
+            session.shards.request_progress()  # without the backoff: the next round probably succeeds
+
+    def _is_visit_due(self, session: WatchSession) -> bool:
+        """Very many watches are on many upstream streams, and are visited only after the last response. Other clients
+        may always have a request open on some stream, so each is awaited once per visit."""
+        self._responded |= {session}
+        if any(item.has_open_progress_request for item in self._sessions.keys() - self._responded):
+            return False
+        self._responded = frozenset()
+        return True
 
     @property
     def expects_progress(self) -> bool:
@@ -461,7 +478,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def _complete_revision(self) -> int:
         """The revision that all watches have reached; 0 unless they are live and none starts just after it (WP4). A
-        watch may be further ahead only if the client cannot know that: it would resume from this revision."""
+        watch may be further ahead only if the client cannot know that, because it would resume from this revision.
+        Otherwise the result is `_AHEAD`."""
         live = CohortPhase.LIVE
         groups = [cohort.group for cohort in self.watches.values() if cohort is not None and cohort.phase is live]
         if not groups or len(groups) < len(self.watches):
@@ -469,8 +487,9 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         revision: int = min(map(attrgetter("position"), groups))
         known = max(self._min_progress, self._last_start)
         further = (group for group in groups if group.position > revision)
-        is_ahead = any(max(known, group.last_event, group.last_notified) > revision for group in further)
-        return 0 if is_ahead or revision + 1 == self._last_start else revision
+        if any(max(known, group.last_event, group.last_notified) > revision for group in further):
+            return _AHEAD
+        return 0 if revision + 1 == self._last_start else revision
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
         header = header_field(reply.header) if reply.HasField("header") else b""

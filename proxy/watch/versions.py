@@ -35,6 +35,7 @@ class MemberVersion:
         self._upstream = upstream
         self._now = now
         self._is_ordered: bool | None = None
+        self.is_kvorum = False
         self._fetched_at = 0.0
         self._resets = 0
         self._queries: dict[Fields, dict[Callable[[], None], None]] = {}
@@ -49,11 +50,12 @@ class MemberVersion:
     def reset(self) -> None:
         """The member may have changed."""
         self._is_ordered = None
+        self.is_kvorum = False
         self._resets += 1
 
     def on_extension(self) -> None:
         """Only kvorum sends a WatchExtension. By the first progress request, no token may be valid for a query."""
-        self._is_ordered = True
+        self._is_ordered = self.is_kvorum = True
 
     def fetch(self, credentials: Fields, done: Callable[[], None]) -> None:
         """Queries the version and calls `done`, also after a failure."""

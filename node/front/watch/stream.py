@@ -44,6 +44,10 @@ from kvorum.server.watch.ids import WatchIds
 from kvorum.server.watch.options import RESUMED, flags_of
 from kvorum.server.watch.stream import MAX_PENDING, rejection_text
 
+MIN_ANNOUNCED_WATCHES: Final = 1024
+"""From so many on, the `created` responses on a proxy's shared stream have an extension. The proxy thus learns that
+this member is not etcd, and may put further watches on other streams."""
+
 
 class _Permit(NamedTuple):
     """Apply has authorized a create for this packed user, at this access version."""
@@ -336,7 +340,7 @@ class WatchStream(StreamRegistrations):
         self._set_user(watch, b"" if permit is None else permit.user)
         if permit is not None:
             response += self._encode_watch_grant(permit.user, registration.spec[:2])
-        if self._has_evicted_watches:
+        if self._has_evicted_watches or (self.may_evict and len(self.watches) >= MIN_ANNOUNCED_WATCHES):
             response += WatchExtension(may_evict=True).SerializeToString()
         if watch.registration is not None and watch not in self._progress_notify_watches:
             self._resume_from[watch.id_field] = watch.start or revision

@@ -7,9 +7,10 @@ import pytest
 
 from kvorum.base.protocol.watch_replies import NO_WATCH
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeShare, TimeSlices
+from kvorum.node.front.watch import stream as member_stream
 from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
-from kvorum.proxy.watch import hub, session
+from kvorum.proxy.watch import hub, session, shards
 from kvorum.proxy.watch import stream as proxy_stream
 from kvorum.proxy.watch.group import Group
 from kvorum.server.watch import stream as base_stream
@@ -26,6 +27,7 @@ def small_limits(monkeypatch):
     for module in (base_stream, proxy_stream):
         monkeypatch.setattr(module, "STEP_WATCHES", STEP_WATCHES)
     monkeypatch.setattr(hub, "MAX_SESSION_WATCHES", SESSION_WATCHES)
+    monkeypatch.setattr(member_stream, "MIN_ANNOUNCED_WATCHES", SESSION_WATCHES // 2)
 
 
 def slow_clock():
@@ -151,6 +153,88 @@ def test_member_without_spare_streams_gets_all_watches_on_one(monkeypatch):
     world = proxy_world()
     with_watches(world, world.open())
     assert watches_per_session(world) == [WATCHES]
+
+
+def test_member_without_extensions_gets_all_watches_on_one_stream(monkeypatch):
+    monkeypatch.setattr(member_stream, "MIN_ANNOUNCED_WATCHES", 2 * WATCHES)  # like etcd
+    world = proxy_world()
+    with_watches(world, world.open())
+    assert watches_per_session(world) == [WATCHES]
+
+
+def small_client(world, *keys):
+    client = world.open()
+    for key in keys:
+        create_watch(world, client, key=key)
+    return client
+
+
+def send_progress_requests(world, client):
+    """Runs only the proxy, so that the member gets no watch request. Returns the number in flight on each shard."""
+    if client is not None:
+        client.progress()
+    while world.step_soon() | world.upstream.step_calls():
+        pass
+    return [len(end.sent) for end in world.upstream.streams if end.handler is not None]
+
+
+def respond(world, end):
+    end.step_requests()
+    world.member.run_member_only()
+    end.step_replies()
+
+
+def test_shards_with_waiting_clients_request_progress_together_and_after_the_previous_round():
+    world = proxy_world()
+    with_watches(world, world.open())
+    other, client = small_client(world, b"k0"), small_client(world, b"k0", b"k49")
+    assert send_progress_requests(world, other) == [1, 0, 0]
+    assert send_progress_requests(world, client) == [1, 0, 0]
+    respond(world, world.upstream.streams[0])
+    assert send_progress_requests(world, None) == [1, 0, 1]
+    world.settle()
+    assert [reply.watch_id for reply in other.take() + client.take()] == [NO_WATCH] * 2
+
+
+def test_shards_that_report_different_revisions_are_queried_again_without_backoff():
+    world = proxy_world()
+    with_watches(world, world.open())
+    client = small_client(world, b"k0", b"k49")
+    world.put(b"other")
+    assert send_progress_requests(world, client) == [1, 0, 1]
+    respond(world, world.upstream.streams[0])
+    written = world.put(b"k49")
+    world.settle()
+    event, progress = client.take()
+    assert (revisions([event]), progress.watch_id, progress.header.revision) == ([written], NO_WATCH, written)
+
+
+def test_progress_request_that_one_shard_drops_delays_the_others_for_one_timeout():
+    world = proxy_world()
+    with_watches(world, world.open())
+    other, client = small_client(world, b"k0"), small_client(world, b"k49")
+    send_progress_requests(world, other)
+    world.upstream.streams[0].sent.clear()
+    other.handler.on_cancel(None)
+    client.progress()
+    world.pass_time(1.5 * shards.ROUND_TIMEOUT_S)
+    assert [reply.watch_id for reply in client.take()] == [NO_WATCH]
+
+
+def test_large_client_gets_progress_while_some_upstream_stream_always_has_a_request_open(monkeypatch):
+    world = proxy_world()
+    client = with_watches(world, world.open())
+    monkeypatch.setattr(session.WatchSession, "has_open_progress_request", True)
+    client.progress()
+    world.settle()
+    assert [reply.watch_id for reply in client.take()] == [NO_WATCH]
+
+
+def test_shards_are_forgotten_with_their_last_stream():
+    world = proxy_world()
+    with_watches(world, world.open()).handler.on_cancel(None)
+    world.run()
+    assert not world.hub.sessions and not world.hub._shards
 
 
 def test_progress_across_upstream_streams_follows_the_events_and_visits_the_watches_once(monkeypatch):
