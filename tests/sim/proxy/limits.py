@@ -10,6 +10,7 @@ from kvorum.base.wire.grpc import client_connection
 from kvorum.base.wire.limits import ConnectionLimits
 from kvorum.node.apply import event_feed
 from kvorum.node.front.watch import deliveries, registrations, shared_streams
+from kvorum.node.front.watch import stream as front_stream
 from kvorum.node.watch import large, registry
 from kvorum.proxy.forward import pools
 from kvorum.proxy.lease import encoding
@@ -35,6 +36,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((session,), "BUSY_BYTES", (16 << 10, 64 << 10)),
     ((hub,), "RETAIN_S", (0.5, 0.5, 15.0)),
     ((hub,), "MAX_SESSION_WATCHES", (1, 3, 2048)),
+    ((front_stream,), "MIN_ANNOUNCED_WATCHES", (1,)),
     ((base_stream, stream), "STEP_WATCHES", (1, 2, 256)),
     ((deliveries, shared_streams), "SMALL_BYTES", (1 << 10,)),
     ((shared_streams,), "BUSY_BYTES", (4 << 10, 32 << 10)),
