@@ -199,9 +199,10 @@ class SimulatedDatabase(Database):
         if self._disk is not None:
             self._disk.after_write()
 
-    def plant_row(self, row: bytes, value: bytes) -> None:
-        """Changes the files behind the member's back."""
-        self.stored.flushed = {**self.stored.flushed, row: value}
+    def plant_row(self, row: bytes, value: bytes | None) -> None:
+        """Changes the files behind the member's back. None removes the row."""
+        changed = {**self.stored.flushed, row: value}
+        self.stored.flushed = {key: stored for key, stored in changed.items() if stored is not None}
         self._view, self._shared = _View(self._view.keys[:], dict(self._view.rows)), False
         self._apply_to_view([(row, value)])
 

@@ -14,7 +14,7 @@ from kvorum.node.identity import encode_bootstrap_entry
 from kvorum.node.links.frames import OUTVOTED, Kind, Process, pack_frame, unpack_frame
 from kvorum.node.raft.host import JoinHost
 from tests.sim.cluster import Cluster, InvariantViolation
-from tests.sim.machines import Machine, url_of
+from tests.sim.machines import DIVERGENCE, Machine, url_of
 from tests.sim.member import SimulatedMember, member_config
 
 MAX_MACHINES = 5
@@ -27,8 +27,10 @@ class JoinCluster(Cluster):
         # A short log makes new members start from a snapshot.
         settings = replace(settings, snapshot_count=20, snapshot_catchup_entries=5)
         super().__init__(scheduler, settings, base, 0, traced=traced)
+        self.network.on_snapshot_sent = self._on_snapshot_sent
         self.cluster_id = 0
         self.removed = set()
+        self._infected = set()  # the machines that were sent diverged data
         self._disks = {}  # by member ID: the one with which it has sent its first message
         self._listed_urls = tuple(url_of(number + 1) for number in range(size))
         self.machines = {}
@@ -74,6 +76,16 @@ class JoinCluster(Cluster):
         return self.machine_of(member).may_start_generation()
 
     # invariants
+
+    def _on_snapshot_sent(self, sender_id, receiver_id):
+        """A leader learns of its divergence only from a check, which must then repair the receiver too."""
+        sender, receiver = self.members[sender_id], self.members.get(receiver_id)
+        if receiver and self.machine_of(sender).has_diverged and not sender.generation.driver._joining.damage:
+            self.machine_of(receiver).may_diverge = True
+            self._infected.add(self.machine_of(receiver))
+
+    def _has_intact_quorum(self):
+        return 2 * sum(not machine.may_diverge for machine in self.machines.values()) > len(self.machines)
 
     def on_raft_message(self, member):
         """A reverted member cannot know of its loss until a peer proves it."""
@@ -259,6 +271,8 @@ class JoinCluster(Cluster):
                 continue
             if machine.has_diverged and not machine.may_diverge:
                 raise InvariantViolation(f"{machine.name} has received diverged data")
+            if machine in self._infected and machine.has_diverged and not self._has_intact_quorum():
+                generation.store.database.plant_row(DIVERGENCE, None)  # only an operator can resolve that
             if machine.damage:
                 generation.health.on_read_error(Exception("Corruption: block checksum mismatch"))
             hashes[machine.member.id] = PeerHash(StoreHash(machine.has_diverged, -1, 1), 1)

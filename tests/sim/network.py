@@ -43,6 +43,7 @@ class Network:
     def __init__(self, scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.endpoints: dict[int, Endpoint] = {}
+        self.on_snapshot_sent: Callable[[int, int], None] = lambda _sender, _receiver: None
         self.loss = 0.0
         """The probability that a batch is lost, and with it the connection."""
         self.latency_s = 0.0005
@@ -195,6 +196,7 @@ class Endpoint:
         to = message.to
         network = self._network
         receiver = network.endpoints.get(to)
+        network.on_snapshot_sent(self.member, to)
 
         def finish() -> None:
             if not self._worker.alive:
