@@ -19,6 +19,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from itertools import batched
 from typing import Final
 
 from sortedcontainers import SortedDict
@@ -283,22 +284,32 @@ class Registry:
 
     def _on_oversized(self, item: OversizedRevision) -> None:
         """Hands the watchers that may have events in the revision back to their fronts. The others pass it."""
-        revision, keys, request_id = item
+        revision, _, request_id = item
         if request_id:
             assert request_id == self._history_request
             self._history_request = 0
-            watchers = self._requesting_lane.at(revision)
+            watchers = list(self._requesting_lane.at(revision))
         else:
             assert revision == self.revision + 1, f"the events of revision {self.revision + 1} did not come"
             self._activate_future(revision)
             watchers = [watcher for group in self._all_groups() for watcher in group.members]
-        handles: dict[FrontWatches, list[int]] = {}
-        for watcher in watchers:
-            if keys.overlaps(*watcher.key_range):
-                handles.setdefault(watcher.front, []).append(watcher.handle)
-                self._remove_watcher(watcher)
-        for front, of_front in handles.items():
-            front.outbox.push(encode_oversized(revision, self.revision, of_front))
+        steps = self._hand_back(item, watchers)
+        if next(steps, None) is not None:
+            self._large_delivery = steps
+
+    def _hand_back(self, item: OversizedRevision, watchers: list[Watcher]) -> Steps:
+        """Yields only between slices, so that few watchers take no further iteration."""
+        revision, keys, request_id = item
+        for number, part in enumerate(batched(watchers, SLICE_EVENTS, strict=False)):
+            if number:
+                yield True
+            handles: dict[FrontWatches, list[int]] = {}
+            for watcher in part:
+                if watcher.is_active and keys.overlaps(*watcher.key_range):
+                    handles.setdefault(watcher.front, []).append(watcher.handle)
+                    self._remove_watcher(watcher)
+            for front, of_front in handles.items():
+                front.outbox.push(encode_oversized(revision, self.revision, of_front))
         if request_id:
             self._catch_up(self._requesting_lane, revision, revision, [])
             self._assign_queued()

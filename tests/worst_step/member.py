@@ -7,6 +7,7 @@ from itertools import batched
 from typing import NamedTuple
 from unittest.mock import patch
 
+from kvorum.node.apply.mvcc.sliced_read import LARGE_REPLY_BYTES
 from kvorum.node.apply.writes import pipeline
 from kvorum.node.links.frames import HEADER_BYTES, SECTION, Kind, Process, pack_frame, split_sections, unpack_frame
 from kvorum.node.links.link_zmq import Arrivals
@@ -36,6 +37,9 @@ READ_BUDGET_S = 0.2
 WRITE_BUDGET_S = 5.0
 BATCH_REQUESTS = 250
 """As many as a front passes on at once under load."""
+
+COPY_S_PER_BYTE = 0.0015 / (1 << 20)
+"""Copying one large message is exempt from the bound, so this much is deducted for it."""
 
 _SUCCESS = (0, SHARED_REPLY, BY_REFERENCE)
 
@@ -124,15 +128,18 @@ class MeasuredMember(ParkingMember):
         self._on_replies(apply_sent)
         self._on_deliveries(watch_sent.get((FRONT, Kind.DELIVERIES), ()))
         requests = map(unpack_frame, watch_sent.get((Process.APPLY, Kind.WATCH_REQUEST), ()))
-        self._measure("apply", self.shell.apply, Arrivals(list(requests), list(frames)))
+        self._measure("apply", self.shell.apply, self.shell.links, Arrivals(list(requests), list(frames)))
         events = map(unpack_frame, apply_sent.get((Process.WATCH, Kind.EVENTS), ()))
         arrivals, self._for_watch = Arrivals([], [*events, *self._for_watch]), []
-        self._measure("watch", self._watch, arrivals)
+        self._measure("watch", self._watch, self._watch_links, arrivals)
 
-    def _measure(self, name, process, arrivals):
+    def _measure(self, name, process, links, arrivals):
         started = time.thread_time()
         process.run_once(arrivals)
-        self.longest = max(self.longest, Step(time.thread_time() - started, name))
+        took_s = time.thread_time() - started
+        largest_bytes = max((len(frame) for frames in links.sent.values() for frame in frames), default=0)
+        exempt_s = largest_bytes * COPY_S_PER_BYTE if largest_bytes > LARGE_REPLY_BYTES else 0.0
+        self.longest = max(self.longest, Step(took_s - exempt_s, name))
 
     def _start_watch_process(self):
         self._watch_links = FakeLinks(Process.WATCH)

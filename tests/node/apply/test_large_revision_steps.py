@@ -11,6 +11,7 @@ from kvorum.node.apply.mvcc import history, steps, txn
 from kvorum.node.apply.mvcc.database import HistoryView
 from kvorum.node.apply.mvcc.past import PastVersions
 from kvorum.node.links.events import Oversized
+from kvorum.node.watch import registry
 from tests.node.apply.call_sizes import record_sizes
 from tests.worst_step import actions
 from tests.worst_step.member import MeasuredMember
@@ -88,3 +89,17 @@ def test_changes_of_the_compacted_revision_are_filtered_in_steps(monkeypatch):
     changes = [(False, b"%d" % (number % 50), b"%d" % number, None) for number in range(100)]
     assert len(list(history._last_change_per_key(changes))) == len(changes) // STEP_ROWS
     assert steps.run_to_end(history._last_change_per_key(changes)) == changes[50:]
+
+
+def test_watchers_of_an_oversized_revision_are_handed_back_in_steps(tmp_path, monkeypatch):
+    with closing(MeasuredMember(tmp_path)) as member:
+        actions.keys(member, count=KEYS, value_bytes=1100, leased=False, shape=(128,))
+        actions.watches(member, count=100, ranges="keys", prev_kv=True)
+        monkeypatch.setattr(shares, "events", SHARES["is oversized"])
+        monkeypatch.setattr(registry, "SLICE_EVENTS", STEP_ROWS)
+        handed_back, remaining = [], []
+        record_sizes(monkeypatch, registry, "encode_oversized", handed_back, lambda *arguments: len(arguments[-1]))
+        record_sizes(monkeypatch, registry.Registry, "_step_large_delivery", remaining, lambda it, *_: it.watchers)
+        actions.delete(member, span="all", prev_kv=False, caller="root")
+    assert handed_back == [STEP_ROWS] * 5
+    assert remaining == [80, 60, 40, 20]

@@ -28,6 +28,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((event_feed,), "PART_BYTES", (16 << 10,)),
     ((event_feed,), "PINNED_BYTES", (64 << 10,)),
     ((large, registry), "SLICE_BYTES", (16 << 10,)),
+    ((registry,), "SLICE_EVENTS", (2, 2048)),
     ((deliveries,), "READ_AHEAD_BYTES", (96 << 10,)),
     ((oversized,), "MIN_OVERSIZED_BYTES", (64 << 10,)),
     ((buffer,), "MAX_BUFFER_BYTES", (64 << 10,)),
