@@ -47,12 +47,15 @@ def current_member(api: Api, cluster: Cluster) -> Server:
 
 
 def put_with_retries(api: Api, key: bytes, value: bytes) -> None:
+    call_with_retries(api, PutRequest(key=key, value=value))
+
+
+def call_with_retries(api, request):
     """Retries after UNAVAILABLE and DEADLINE_EXCEEDED, as a client would."""
     deadline = time.monotonic() + DEADLINE_S
     while True:
         try:
-            api(PutRequest(key=key, value=value), timeout_s=DEADLINE_S)
-            return
+            return api(request, timeout_s=DEADLINE_S)
         except ApiError as error:
             assert error.status.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED), error.status
             assert time.monotonic() < deadline, error.status
@@ -138,8 +141,8 @@ def test_leasing_cache_is_never_stale_across_member_failover(healthy_cluster: Cl
                 assert reader(RangeRequest(key=b"failover/owned")).kvs[0].value == b"%d" % n
             if n % 3 == 1:
                 dead = current_member(reader, healthy_cluster)
-                dead.kill()
-                assert reader(RangeRequest(key=b"failover/owned")).kvs[0].value == b"%d" % n
+                dead.kill()  # if it was the leader, a read that misses the cache can fail with "leader changed"
+                assert call_with_retries(reader, RangeRequest(key=b"failover/owned")).kvs[0].value == b"%d" % n
                 dead.start()
 
 

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.base.protocol.methods import PUT
+from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.pb.operator_pb2 import CatalogEntry
 from kvorum.proxy.cache.range_cache import RangeCache
 from kvorum.proxy.cache.shared import open_shared, remove_unmapped
@@ -64,9 +65,13 @@ def test_backend_of_a_keyspace_is_small():
 
     async def bytes_per_backend():
         upstream, callers, pools = Mock(), Mock(), Pools(pool_on())
+        slices = TimeSlices(Mock(), Mock())
         tracemalloc.start()
         try:
-            backends = [Backend(upstream, callers, RangeCache(), None, pools, ordered=False) for _ in range(100)]
+            backends = [
+                Backend(upstream, callers, RangeCache(), None, pools, TimeShare(slices), ordered=False)
+                for _ in range(100)
+            ]
             assert all(callable(backend.unary[PUT]) for backend in backends)
             return tracemalloc.get_traced_memory()[0] / len(backends)
         finally:
