@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import batched
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -36,6 +37,9 @@ MAX_WAITING: Final = 100_000
 
 BATCH_BUDGET_S: Final = 0.004
 """For the permission checks of a batch, each of which may have to visit a million keys."""
+
+KEYS_PER_PIECE: Final = 1000
+"""Protobuf encodes a long list of keys twice as fast in pieces, which stay in the CPU's cache."""
 
 
 class _LeaseRequest(NamedTuple):
@@ -162,12 +166,11 @@ class LeaseReads:
         except ApiError:
             self._wait_or_redirect(request, now)
             return
-        response = LeaseTimeToLiveResponse(
-            ID=ttl_request.ID, TTL=ttl.ttl_s, grantedTTL=ttl.granted_ttl_s, keys=ttl.keys
-        )
-        self.outbox.reply(
-            request.requester, request.sequence, request.keyspace.store.header() + response.SerializeToString()
-        )
+        response = LeaseTimeToLiveResponse(ID=ttl_request.ID, TTL=ttl.ttl_s, grantedTTL=ttl.granted_ttl_s)
+        pieces = [request.keyspace.store.header(), response.SerializeToString()]
+        batches = batched(ttl.keys, KEYS_PER_PIECE, strict=False)
+        pieces.extend(LeaseTimeToLiveResponse(keys=keys).SerializeToString() for keys in batches)
+        self.outbox.reply(request.requester, request.sequence, b"".join(pieces))
 
     def _wait_or_redirect(self, request: _LeaseRequest, now: float) -> None:
         """The lessor is not primary: waits if that is temporary, otherwise redirects or fails the request."""

@@ -1,6 +1,9 @@
 """Reads that cannot be divided, such as a large lease's keys, do not hold up another keyspace's reads."""
 
+import pytest
+
 from kvorum.node.apply.reads.dispatch import TIME_BUDGET_S
+from kvorum.node.apply.reads.leases import KEYS_PER_PIECE
 from kvorum.node.links.frames import Kind, pack_frame, unpack_frame
 from kvorum.node.links.requests import FIRST_READ_SEQUENCE, INTERNAL_USER, Op, pack_read
 from kvorum.pb import rpc_pb2 as rpc
@@ -60,3 +63,14 @@ def test_reads_stop_waiting_after_a_short_one(member, noisy):
     member.settle()
     assert rpc.RangeResponse.FromString(member.responses[get]).count == 1
     assert not keyspace_at(member, noisy).has_long_reads
+
+
+@pytest.mark.parametrize("count", [0, KEYS_PER_PIECE, 2 * KEYS_PER_PIECE + 1])
+def test_keys_of_a_large_lease_form_one_response(member, count):
+    keys = [b"%05d" % number for number in range(count)]
+    member.call(b"", rpc.LeaseGrantRequest(ID=1, TTL=600), *(rpc.PutRequest(key=key, lease=1) for key in keys))
+    query = member.query(b"", Op.LEASE_TIME_TO_LIVE, LIST_KEYS)
+    member.settle()
+    response = rpc.LeaseTimeToLiveResponse.FromString(member.responses[query])
+    assert (response.ID, response.grantedTTL, response.header.revision) == (1, 600, count + 1)
+    assert sorted(response.keys) == keys
