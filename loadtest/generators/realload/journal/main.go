@@ -113,6 +113,10 @@ func get(db *v3.Client, key string, options ...v3.OpOption) *v3.GetResponse {
 }
 
 func connect() *v3.Client {
+	return must(v3.New(clientConfig()))
+}
+
+func clientConfig() v3.Config {
 	config := v3.Config{
 		Endpoints:   strings.Split(*endpoints, ","),
 		Username:    *user,
@@ -126,7 +130,7 @@ func connect() *v3.Client {
 	if *cacert != "" {
 		config.TLS = must(transport.TLSInfo{CertFile: *cert, KeyFile: *certKey, TrustedCAFile: *cacert}.ClientConfig())
 	}
-	return must(v3.New(config))
+	return config
 }
 
 func main() {

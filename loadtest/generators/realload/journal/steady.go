@@ -6,10 +6,12 @@ package main
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"flag"
 	"fmt"
 	"log"
+	"runtime/debug"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -61,13 +63,27 @@ func runSteady() {
 // connectCrowd opens clients that make one call each, and of which some hold a lease. gRPC keeps them connected to
 // all their endpoints.
 func connectCrowd(count int) {
+	debug.SetGCPercent(400)
+	config := crowdConfig()
 	for index := range count {
-		db := connect()
+		db := must(v3.New(config))
 		get(db, *prefix)
 		if index%crowdPerLease == 0 {
 			go holdLease(newSession(db))
 		}
 	}
+}
+
+// crowdConfig omits the work of a handshake that only the client has: reading its certificate again, and a spare P-384
+// key share. Real clients do that on their own machines, whereas a crowd would take the CPU from the servers.
+func crowdConfig() v3.Config {
+	config := clientConfig()
+	if config.TLS != nil {
+		config.TLS.GetClientCertificate = nil
+		config.TLS.Certificates = []tls.Certificate{must(tls.LoadX509KeyPair(*cert, *certKey))}
+		config.TLS.CurvePreferences = []tls.CurveID{tls.X25519MLKEM768, tls.X25519}
+	}
+	return config
 }
 
 // try makes one call, and records its error.
