@@ -205,11 +205,12 @@ class RangeRead(SlicedRead):
     ) -> None:
         request = self._request
         if not request.range_end and not (pinned and pinned.changes):
-            kv = PastVersions(mvcc.database, revision).get(start)
-            self._count = int(kv is not None)
+            versions = PastVersions(mvcc.database, revision)
+            row = versions.row(start)
+            self._count = int(row is not None)
             self.rows = 0 if request.count_only else self._count
-            if kv is not None and self.rows:
-                self._source = iter((kv,))
+            if row is not None and self.rows:
+                self._source = iter((versions.view.get(row),))
             return
         page = self._read_limit
         past = PastRange(mvcc, start, end, revision, ALL_ROWS if self._reverse else page, page, pinned)

@@ -7,13 +7,13 @@ import pytest
 
 from kvorum.node.apply.mvcc import compares
 from kvorum.node.apply.mvcc.compaction import Compaction
-from kvorum.node.apply.mvcc.database import Database
+from kvorum.node.apply.mvcc.database import Database, HistoryView
 from kvorum.node.apply.mvcc.ranges import RangeRead
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.steps import Work
-from kvorum.node.apply.mvcc.txn import WriteTxn, run_delete_range
+from kvorum.node.apply.mvcc.txn import WriteTxn, run_delete_range, run_txn
 from kvorum.node.apply.reads.sliced import SLICE_ROWS
-from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from tests.node.apply.call_sizes import record_sizes
 from tests.worst_step import actions
 from tests.worst_step.member import MeasuredMember
@@ -69,6 +69,18 @@ def test_slice_of_a_range_passes_few_large_rows(member, order, target):
 def test_slice_of_a_past_range_loads_few_large_values(drained, returns, target):
     sizes = bytes_per_slice(drained, age="previous", returns=returns, order="ASCEND", target=target)
     assert max(sizes) < MAX_STEP_BYTES
+
+
+@pytest.mark.parametrize("returns", ["values", "keys_only", "count_only"])
+def test_step_of_a_txn_loads_few_past_values_of_single_keys(drained, returns, monkeypatch):
+    get = actions.range_request(drained, span="one", age="previous", limit=0, returns=returns)
+    get.key = actions.key(1)
+    loaded = []
+    record_sizes(monkeypatch, HistoryView, "get", loaded, lambda *_: LARGE_BYTES)
+    running = run_txn(WriteTxn(drained.tenant.store.mvcc), TxnRequest(success=[{"request_range": get}] * LARGE_ROWS))
+    totals = [0, *(sum(loaded) for _ in running), sum(loaded)]
+    assert len(loaded) == (0 if returns == "count_only" else LARGE_ROWS)
+    assert max(after - before for before, after in pairwise(totals)) < MAX_STEP_BYTES
 
 
 def test_slice_of_a_sorted_stream_loads_few_large_values(drained):
