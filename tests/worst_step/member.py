@@ -1,5 +1,6 @@
 """The apply and watch processes of a single member in one thread, with the CPU time of each of their steps."""
 
+import resource
 import struct
 import time
 from collections import Counter
@@ -38,8 +39,9 @@ WRITE_BUDGET_S = 5.0
 BATCH_REQUESTS = 250
 """As many as a front passes on at once under load."""
 
-COPY_S_PER_BYTE = 0.0015 / (1 << 20)
-"""Copying one large message is exempt from the bound, so this much is deducted for it."""
+COPY_S_PER_BYTE = 0.00075 / (1 << 20)
+"""Copying one large message is exempt from the bound, so this much is deducted for it. So is the kernel's time in that
+step, which maps the pages of the copies: on a virtual machine that takes from under 1 to 5 ms per MiB."""
 
 _SUCCESS = (0, SHARED_REPLY, BY_REFERENCE)
 
@@ -134,11 +136,11 @@ class MeasuredMember(ParkingMember):
         self._measure("watch", self._watch, self._watch_links, arrivals)
 
     def _measure(self, name, process, links, arrivals):
-        started = time.thread_time()
+        started, system_before_s = time.thread_time(), _system_time_s()
         process.run_once(arrivals)
-        took_s = time.thread_time() - started
+        took_s, system_s = time.thread_time() - started, _system_time_s() - system_before_s
         largest_bytes = max((len(frame) for frames in links.sent.values() for frame in frames), default=0)
-        exempt_s = largest_bytes * COPY_S_PER_BYTE if largest_bytes > LARGE_REPLY_BYTES else 0.0
+        exempt_s = system_s + largest_bytes * COPY_S_PER_BYTE if largest_bytes > LARGE_REPLY_BYTES else 0.0
         self.longest = max(self.longest, Step(took_s - exempt_s, name))
 
     def _start_watch_process(self):
@@ -197,6 +199,10 @@ class MeasuredMember(ParkingMember):
                         handles = struct.unpack_from(f"<{count}Q", data, offset + ITEM.size + 8)
                         self._send_to_watch(b"".join(map(encode_continue, handles)))
                     offset += ITEM.size + size_bytes
+
+
+def _system_time_s():
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_stime
 
 
 def _take_all(links):
