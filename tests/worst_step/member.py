@@ -136,12 +136,15 @@ class MeasuredMember(ParkingMember):
         self._measure("watch", self._watch, self._watch_links, arrivals)
 
     def _measure(self, name, process, links, arrivals):
-        started, system_before_s = time.thread_time(), _system_time_s()
+        system_before_s = _system_time_s()
+        started = time.thread_time()
         process.run_once(arrivals)
-        took_s, system_s = time.thread_time() - started, _system_time_s() - system_before_s
+        took_s = time.thread_time() - started
+        system_s = _system_time_s() - system_before_s
         largest_bytes = max((len(frame) for frames in links.sent.values() for frame in frames), default=0)
-        exempt_s = system_s + largest_bytes * COPY_S_PER_BYTE if largest_bytes > LARGE_REPLY_BYTES else 0.0
-        self.longest = max(self.longest, Step(took_s - exempt_s, name))
+        if largest_bytes > LARGE_REPLY_BYTES:
+            took_s -= system_s + largest_bytes * COPY_S_PER_BYTE
+        self.longest = max(self.longest, Step(took_s, name))
 
     def _start_watch_process(self):
         self._watch_links = FakeLinks(Process.WATCH)
