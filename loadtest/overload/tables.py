@@ -69,7 +69,7 @@ def _memory_table(results: Results) -> str:
                 _cell(at_member, _quiet_p99),
             ]
         )
-    return format_table(["load", MEMBER, PROXY, ETCD_MEMBER, ETCD_PROXY, "quiet client of kvorum: p99"], rows)
+    return format_table([MEMBER, PROXY, ETCD_MEMBER, ETCD_PROXY, "quiet client of kvorum: p99"], rows, corner="load")
 
 
 def _rate_table(results: Results) -> str:
@@ -77,12 +77,12 @@ def _rate_table(results: Results) -> str:
     rows = [
         [server, *(_cell(results[name].get(server), _share_of_peak) for name in RATE_COLUMNS)] for server in servers
     ]
-    return format_table(["", *RATE_COLUMNS.values()], rows)
+    return format_table(list(RATE_COLUMNS.values()), rows)
 
 
 def _crowd_table(results: Results) -> str:
     rows = [[server, *(_cell(results[name][server], _crowd_time) for name in CROWDS)] for server in (PROXY, ETCD_PROXY)]
-    return format_table(["connections", *(f"{part.clients:,}" for part in CROWDS.values())], rows)
+    return format_table([f"{part.clients:,}" for part in CROWDS.values()], rows, corner="connections")
 
 
 _TABLES: Final[dict[str, tuple[Mapping[str, object], Callable[[Results], str]]]] = {

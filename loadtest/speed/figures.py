@@ -96,8 +96,9 @@ def _row(figure: Figure, rounds: Rounds) -> list[str]:
     return [figure.label, *medians, _ratio_cell(rounds, figure.name)]
 
 
-def format_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    head, *body = (f"| {' | '.join(cells)} |" for cells in (["", *columns], *rows))
+def format_table(columns: Sequence[str], rows: Iterable[Sequence[str]], corner: str = "") -> str:
+    """Returns a Markdown table. Each row starts with its label, and `corner` is the heading of the labels."""
+    head, *body = (f"| {' | '.join(cells)} |" for cells in ([corner, *columns], *rows))
     return "\n".join([head, "|---" * (len(columns) + 1) + "|", *body])
 
 

@@ -41,6 +41,14 @@ def test_whole_run_writes_all_tables(page):
     assert "| etcd proxy | not done | 9.9 s | 9.9 s |" in text
 
 
+def test_every_row_has_as_many_cells_as_its_heading(page):
+    tables.write_tables(results_of([*LOADS, *ARRIVALS, *CROWDS]), "A and B", page)
+    written = [block for block in page.read_text().split("\n\n") if block.startswith("|") and "kvorum proxy" in block]
+    assert len(written) >= 3
+    for table in written:
+        assert len({row.count("|") for row in table.splitlines()}) == 1, table
+
+
 def test_table_with_a_missing_load_stays_unchanged(page):
     before = page.read_text()
     assert tables.write_tables(results_of(["puts", "put-rate", "crowd-40"]), "A and B", page) == []
