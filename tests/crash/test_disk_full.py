@@ -5,7 +5,7 @@ Once space is freed the member resumes by itself; only the alarm has to be disar
 
 import contextlib
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
@@ -13,7 +13,7 @@ import pytest
 from kvorum import errors
 from kvorum.base.protocol.ranges import end_of_prefix
 from kvorum.errors import ApiError
-from kvorum.node.raft.wal.segment import SEGMENT_BYTES
+from kvorum.node.raft.wal.segment import NEXT_SEGMENT_NAME, SEGMENT_BYTES
 from kvorum.pb.rpc_pb2 import (
     AlarmRequest,
     AlarmType,
@@ -177,6 +177,23 @@ def test_defragmentation_gets_the_wals_space_without_an_alarm(with_spare_segment
             api(PutRequest(key=b"a%d" % number, value=VALUE))
         disk.fill(leave_bytes=19 * MIB)  # This is above the alarm's threshold, and below a rewrite's margin.
         api(DefragmentRequest(), timeout_s=RECLAIM_TIMEOUT_S)
+        assert len(keys(api, b"a")) == 10
+
+
+@pytest.mark.root
+def test_defragmentation_waits_for_a_disk_that_frees_deleted_files_late(with_spare_segment) -> None:
+    """An open file keeps its blocks after its deletion, as any file does for a while on XFS, Btrfs and ZFS."""
+    disk, server = with_spare_segment
+    (spare,) = disk.host_path.rglob(NEXT_SEGMENT_NAME)
+    with Api(server.address) as api, ThreadPoolExecutor(1) as pool:
+        for number in range(10):
+            api(PutRequest(key=b"a%d" % number, value=VALUE))
+        disk.fill(leave_bytes=19 * MIB)
+        with spare.open("rb"):
+            defragmented = pool.submit(api, DefragmentRequest(), timeout_s=RECLAIM_TIMEOUT_S)
+            wait_until(lambda: not spare.exists(), "the WAL to delete its spare segment")
+            wait([defragmented], timeout=1)
+        defragmented.result()
         assert len(keys(api, b"a")) == 10
 
 

@@ -27,6 +27,9 @@ SPACE_CHECK_BYTES: Final = 1 << 20
 WAL_SHRINK_S: Final = 30.0
 """A defragmentation waits at most this long for the WAL, which keeps the entries that a follower lacks."""
 
+FREEING_S: Final = 5.0
+"""The time for the file system to free a deleted segment's blocks. It removes the name first."""
+
 
 @dataclass(eq=False)
 class SpaceMonitor(BackgroundJob):
@@ -46,6 +49,7 @@ class SpaceMonitor(BackgroundJob):
         self._next_confirmation_at = 0.0
         self._shrink_deadline: float | None = None
         """Set during a defragmentation that was short of space when it began."""
+        self._expects_space_until = 0.0
         self.is_disk_full = False
         self.unchecked_bytes = 0
         self.flush_at_index = 0
@@ -90,13 +94,19 @@ class SpaceMonitor(BackgroundJob):
 
     def must_delay_defragment(self) -> bool:
         """Whether the WAL is still about to free space that the defragmentation needs. That takes a few ticks."""
-        if self._shrink_deadline is None or self.host.now() >= self._shrink_deadline:
+        now = self.host.now()
+        if self._shrink_deadline is None or now >= self._shrink_deadline:
             return False
+        if self._wal_can_shrink():
+            self._expects_space_until = now + FREEING_S
+        return now < self._expects_space_until and self._lacks_space_to_defragment()
+
+    def _wal_can_shrink(self) -> bool:
         config = self.child.config
         names = self.host.files_on_disk(config.wal_path)
         has_spare = any(name.endswith(".tmp") for name in names)
         has_old_segments = config.max_wals > 0 and sum(name.endswith(".wal") for name in names) > 1
-        return (has_spare or has_old_segments) and self._lacks_space_to_defragment()
+        return has_spare or has_old_segments
 
     def _lacks_space_to_defragment(self) -> bool:
         """A step rewrites the SST files and one blob file, after a flush that may write another."""

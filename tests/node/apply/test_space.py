@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.node.apply.host.quota import PRESSURE_BYTES, RESERVE_BYTES, WAL_SPARE_BYTES
-from kvorum.node.apply.maintenance.space import WAL_SHRINK_S, SpaceMonitor
+from kvorum.node.apply.maintenance.space import FREEING_S, WAL_SHRINK_S, SpaceMonitor
 from kvorum.node.apply.mvcc.database import Database
 from kvorum.node.raft.wal.segment import SEGMENT_BYTES
 from loadtest.harness.launcher import wait_until
@@ -125,6 +125,23 @@ def test_space_that_the_wal_gives_up_under_pressure_does_not_count_as_free(membe
     assert monitor.is_disk_full == is_full
 
 
+def start_defragmentation(free_mib, wal_files, max_wals):
+    host = Mock()
+    host.now.return_value = 0
+    host.free_bytes.return_value = free_mib << 20
+    host.files_on_disk.return_value = wal_files
+    machine = Mock()
+    machine.default.alarms.active.return_value = []
+    database = machine.default.store.database = Mock(files=Mock(table_bytes=0, unflushed_bytes=0))
+    database.defers_compactions = False
+    child = Mock(config=Mock(max_wals=max_wals))
+    flusher = Mock(tick=Mock(return_value=None))
+    monitor = SpaceMonitor(child, Mock(), host, machine, Mock(is_serving=False), Mock(), flusher)
+    monitor.on_defragment(True)
+    monitor.check()
+    return monitor, host, database
+
+
 @pytest.mark.parametrize(
     ("free_mib", "wal_files", "max_wals", "elapsed_s", "is_delayed"),
     [
@@ -141,21 +158,22 @@ def test_space_that_the_wal_gives_up_under_pressure_does_not_count_as_free(membe
 def test_defragmentation_waits_only_for_space_that_it_needs_and_the_wal_can_free(
     free_mib, wal_files, max_wals, elapsed_s, is_delayed
 ):
-    host = Mock()
-    host.now.return_value = 0
-    host.free_bytes.return_value = free_mib << 20
-    host.files_on_disk.return_value = wal_files
-    machine = Mock()
-    machine.default.alarms.active.return_value = []
-    database = machine.default.store.database = Mock(files=Mock(table_bytes=0, unflushed_bytes=0))
-    database.defers_compactions = False
-    child = Mock(config=Mock(max_wals=max_wals))
-    flusher = Mock(tick=Mock(return_value=None))
-    monitor = SpaceMonitor(child, Mock(), host, machine, Mock(is_serving=False), Mock(), flusher)
-    monitor.on_defragment(True)
-    monitor.check()
+    monitor, host, database = start_defragmentation(free_mib, wal_files, max_wals)
     host.now.return_value = elapsed_s
     assert (monitor.must_delay_defragment(), database.defers_compactions) == (is_delayed, free_mib == 20)
     monitor.on_defragment(False)
     monitor.check()
     assert (monitor.must_delay_defragment(), database.defers_compactions) == (False, False)
+
+
+@pytest.mark.parametrize(
+    ("elapsed_s", "free_mib", "is_delayed"),
+    [(0, 20, True), (FREEING_S - 1, 20, True), (FREEING_S, 20, False), (1, 200, False)],
+)
+def test_defragmentation_waits_until_the_space_of_a_deleted_segment_is_free(elapsed_s, free_mib, is_delayed):
+    monitor, host, _ = start_defragmentation(20, ["0.tmp", "1.wal"], max_wals=5)
+    assert monitor.must_delay_defragment()
+    host.files_on_disk.return_value = ["1.wal"]
+    host.free_bytes.return_value = free_mib << 20
+    host.now.return_value = elapsed_s
+    assert monitor.must_delay_defragment() == is_delayed
