@@ -4,8 +4,10 @@ The front validates before proposing, and apply relies on it. Rules are checked 
 raises `ApiError` (P7, R1, R2, RS2, PU1, T1 to T9, T28, T29).
 """
 
+import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Generator, Iterable, Iterator
+from typing import Final
 
 from kvorum import errors
 from kvorum.errors import ApiError, Code, Status
@@ -15,6 +17,9 @@ _SORT_ORDERS = 3
 _SORT_TARGETS = 5
 _ASCEND = RangeRequest.SortOrder.ASCEND
 _KEY = RangeRequest.SortTarget.KEY
+
+MAX_TENANT_KEY_BYTES: Final = 16 << 10
+"""The longest key that a named keyspace may write. RocksDB copies whole keys in each seek, which delays all tenants."""
 
 STREAM_SORT = Status(Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders")
 STREAM_FILTER = Status(Code.UNIMPLEMENTED, "RangeStream does not support revision filters")
@@ -47,10 +52,14 @@ def has_filters(request: RangeRequest) -> bool:
     )
 
 
-def check_put(request: PutRequest) -> None:
-    """Raise EmptyKey, then ValueProvided, then LeaseProvided."""
-    if not request.key:
+def check_put(request: PutRequest, max_key_bytes: int = sys.maxsize) -> None:
+    """Raise EmptyKey or an error for a long key, then ValueProvided, then LeaseProvided."""
+    key_bytes = len(request.key)
+    if not key_bytes:
         raise ApiError(errors.EMPTY_KEY)
+    if key_bytes > max_key_bytes:
+        text = f"kvorum: the key has {key_bytes} bytes, and a named keyspace allows {max_key_bytes}"
+        raise ApiError(Status(Code.INVALID_ARGUMENT, text))
     if request.ignore_value and request.value:
         raise ApiError(errors.VALUE_PROVIDED)
     if request.ignore_lease and request.lease:
@@ -71,15 +80,15 @@ def check_txn(request: TxnRequest, max_ops: int) -> None:
         pass
 
 
-def check_txn_steps(request: TxnRequest, max_ops: int) -> Iterator[None]:
+def check_txn_steps(request: TxnRequest, max_ops: int, max_key_bytes: int = sys.maxsize) -> Iterator[None]:
     """`check_txn`, which yields after each nested transaction: together they can have 100,000 operations."""
-    yield from _check_operations(request, max_ops)
+    yield from _check_operations(request, max_ops, max_key_bytes)
     for branch in (request.success, request.failure):
         if len(branch) > 1 or (branch and branch[0].WhichOneof("request") == "request_txn"):
             yield from _check_duplicates(branch)
 
 
-def _check_operations(request: TxnRequest, max_ops: int) -> Iterator[None]:
+def _check_operations(request: TxnRequest, max_ops: int, max_key_bytes: int) -> Iterator[None]:
     longest = max(len(request.compare), len(request.success), len(request.failure))
     if longest > max_ops:
         raise ApiError(errors.TOO_MANY_OPS)
@@ -90,13 +99,13 @@ def _check_operations(request: TxnRequest, max_ops: int) -> Iterator[None]:
         for operation in branch:
             match operation.WhichOneof("request"):
                 case "request_put":
-                    check_put(operation.request_put)
+                    check_put(operation.request_put, max_key_bytes)
                 case "request_range":
                     check_range(operation.request_range)
                 case "request_delete_range":
                     check_delete_range(operation.request_delete_range)
                 case "request_txn":
-                    yield from _check_operations(operation.request_txn, max_ops - longest)
+                    yield from _check_operations(operation.request_txn, max_ops - longest, max_key_bytes)
                     yield
                 case None:
                     raise ApiError(errors.KEY_NOT_FOUND)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -103,6 +104,7 @@ class Limits:
     max_txn_ops: int
     min_lease_ttl_s: int
     request_timeout_s: float
+    max_key_bytes: int = sys.maxsize
 
 
 class Stoppable(Protocol):

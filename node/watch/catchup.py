@@ -20,7 +20,7 @@ from sortedcontainers import SortedDict
 
 from kvorum.node.links.events import Change, EncodedEvents, RevisionChanges, encode_event_field
 from kvorum.node.links.watches import WatchDelivery, encode_caught_up
-from kvorum.node.watch.large import LargeRevision, Steps, is_large
+from kvorum.node.watch.large import SLICE_RANGES, LargeRevision, Steps, is_large
 from kvorum.node.watch.ranges import Range, RangeIndex
 from kvorum.node.watch.watcher import FrontWatches, Phase, Watcher
 from kvorum.server.watch.options import NODELETE, NOPUT, PREV, RESUMED
@@ -172,7 +172,7 @@ class Lane:
         count = matched_revisions = 0
         match = self._index.match
         for revision, changes in revisions:
-            if len(changes) > 1 and self.is_large(changes):
+            if (len(changes) > 1 or self.size > SLICE_RANGES) and self.is_large(changes):
                 end = revision - 1
                 break
             before = count

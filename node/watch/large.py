@@ -1,4 +1,4 @@
-"""Delivers a revision with very many events, such as a range delete, to watchers in slices.
+"""Delivers a revision with very many events, such as a range delete, or with very many watched ranges, in slices.
 
 Matching every event against every range would cost their product. Here the keys are sorted once, and each range finds
 its events by bisection.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
-from itertools import accumulate
 from operator import itemgetter
 from typing import Any, Final
 
@@ -25,6 +24,9 @@ SLICE_EVENTS: Final = 2048
 SLICE_BYTES: Final = 1 << 20
 SLICE_MATCHES: Final = 8192
 
+SLICE_RANGES: Final = 1024
+"""A front delivers the recipients of one item in one step. A key in more watched ranges makes its revision large."""
+
 Steps = Iterator[bool]
 """Yields after each slice: True to continue immediately, False while it waits for credit from a front."""
 
@@ -33,9 +35,21 @@ def is_large(changes: list[Change], index: RangeIndex[Any]) -> bool:
     """Whether a revision has too many events for one slice, or they match too many of these ranges."""
     if len(changes) > SLICE_EVENTS:
         return True
-    if len(changes) < 2 or len(changes) * len(index) <= SLICE_MATCHES:
+    if len(index) <= SLICE_RANGES and len(changes) * len(index) <= SLICE_MATCHES:
         return False
-    return any(total > SLICE_MATCHES for total in accumulate(len(index.match(change[1])) for change in changes))
+    total = 0
+    for change in changes:
+        matches = len(index.match(change[1], SLICE_RANGES))
+        total += matches
+        if matches > SLICE_RANGES or total > SLICE_MATCHES:
+            return True
+    return False
+
+
+def _in_parts[K, R](by_reply: dict[K, list[R]]) -> Iterator[tuple[K, list[R]]]:
+    for reply, sharing in by_reply.items():
+        for first in range(0, len(sharing), SLICE_RANGES):
+            yield reply, sharing[first : first + SLICE_RANGES]
 
 
 class LargeRevision:
@@ -75,7 +89,7 @@ class LargeRevision:
             if number % SLICE_EVENTS == 0:
                 yield True
         work = 0
-        for (front, first, last, flags), sharing in by_reply.items():
+        for (front, first, last, flags), sharing in _in_parts(by_reply):
             if not any(recipient.is_active for recipient in sharing):
                 continue
             count = 0

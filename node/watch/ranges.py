@@ -7,6 +7,7 @@ or removal O(log n).
 
 from __future__ import annotations
 
+import sys
 from typing import Final
 
 from kvorum.base.protocol.ranges import FROM_KEY
@@ -17,6 +18,8 @@ Range = tuple[bytes, bytes]
 CACHED_KEYS: Final = 4096
 
 CACHED_KEY_BYTES: Final = 512
+
+CACHED_MATCHES: Final = 256
 
 
 class _Node[T]:
@@ -69,8 +72,8 @@ class RangeIndex[T]:
         else:
             del self._keys[key]
 
-    def match(self, key: bytes) -> tuple[T, ...]:
-        """The values of the ranges that hold `key`, in no particular order."""
+    def match(self, key: bytes, limit: int = sys.maxsize) -> tuple[T, ...]:
+        """The values of the ranges that hold `key`, in no particular order. The search stops beyond `limit`."""
         # Hot keys repeat: 0.05 us from the cache, against 3 us from a tree of 1,000 ranges.
         found = self._cache.get(key)
         if found is None:
@@ -78,16 +81,16 @@ class RangeIndex[T]:
             if key in self._keys:
                 values.append(self._keys[key])
             if self._root is not None:
-                _collect_containing(self._root, key, values)
+                _collect_containing(self._root, key, values, limit)
             found = tuple(values)
-            if len(key) <= CACHED_KEY_BYTES:
+            if len(key) <= CACHED_KEY_BYTES and len(found) <= min(limit, CACHED_MATCHES):
                 if len(self._cache) >= CACHED_KEYS:
                     self._cache.clear()
                 self._cache[key] = found
         return found
 
 
-def _collect_containing[T](root: _Node[T], key: bytes, found: list[T]) -> None:
+def _collect_containing[T](root: _Node[T], key: bytes, found: list[T], limit: int) -> None:
     stack: list[_Node[T]] = [root]
     while stack:
         node = stack.pop()
@@ -98,6 +101,8 @@ def _collect_containing[T](root: _Node[T], key: bytes, found: list[T]) -> None:
         if node.start <= key:
             if node.end is None or key < node.end:
                 found.append(node.value)
+                if len(found) > limit:
+                    return
             if node.right is not None:
                 stack.append(node.right)
 

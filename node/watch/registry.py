@@ -57,7 +57,7 @@ from kvorum.node.links.watches import (
 )
 from kvorum.node.watch.catchup import MAX_REVISIONS, SLICE_BYTES, Lane
 from kvorum.node.watch.groups import Groups
-from kvorum.node.watch.large import SLICE_EVENTS, LargeRevision, Steps
+from kvorum.node.watch.large import SLICE_EVENTS, SLICE_RANGES, LargeRevision, Steps
 from kvorum.node.watch.outbox import Outbox, Pieces
 from kvorum.node.watch.ring import Ring
 from kvorum.node.watch.watcher import FrontWatches, Group, Phase, Watcher
@@ -263,7 +263,8 @@ class Registry:
         if self._future and self._future.keys()[0] <= revision:
             self._activate_future(revision)
         self._ring.append((revision, changes), size_bytes, has_prev)
-        if len(changes) > 1 and (size_bytes > SLICE_BYTES or self._groups.is_large(changes)):
+        may_be_large = len(changes) > 1 or self._groups.watchers > SLICE_RANGES
+        if may_be_large and ((len(changes) > 1 and size_bytes > SLICE_BYTES) or self._groups.is_large(changes)):
             self._release_large()
             self._large = LargeRevision(revision, changes, has_prev=has_prev)
             self._large_delivery = self._deliver_large(self._large)

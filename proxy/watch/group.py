@@ -580,6 +580,8 @@ class Group:
             if isinstance(outcome, Status):
                 for stream in list(cohort.members):
                     stream.end(*outcome)
+                # A stream with very many watches removes them in steps, and no other may join their cohort meanwhile.
+                self._cancel_cohort(cohort, WatchResponse())
             else:
                 self._cancel_cohort(cohort, outcome)
         self.release()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import partial
+from itertools import batched
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.base.tenancy.time_slices import Steps, TimeShare
@@ -29,6 +30,7 @@ from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import Purpose, SessionKey, UpstreamWatch
 from kvorum.proxy.watch.versions import MemberVersion
+from kvorum.server.watch.stream import STEP_WATCHES
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import CohortMember
@@ -46,6 +48,13 @@ MAX_SESSIONS: Final = 256
 
 MAX_SESSION_WATCHES: Final = 2048
 """Further watches get another upstream stream. A member pauses, resumes and probes all watches of one in a step."""
+
+
+def _for_each[T](items: list[T], action: Callable[[T], None]) -> Steps:
+    for part in batched(items, STEP_WATCHES, strict=False):
+        for item in part:
+            action(item)
+        yield
 
 
 class WatchHub:
@@ -113,6 +122,10 @@ class WatchHub:
             namespace = self._namespaces[prefix] = Namespace(prefix)
         return namespace
 
+    def run_for_each[T](self, items: list[T], action: Callable[[T], None]) -> None:
+        """Runs the action for each item, in steps after earlier work."""
+        self.time_share.run(_for_each(items, action))
+
     # Subscribers.
 
     def open_stream(self, resolve: Callable[[Peer, Head], Caller], wire: Any, head: Head) -> WatchStream | None:
@@ -174,7 +187,10 @@ class WatchHub:
     def stop(self, status: Status) -> None:
         """Closes all subscribers. Later ones get new groups and sessions."""
         for subscriber in list(self.subscribers):
-            subscriber.end(*status)
+            if isinstance(subscriber, WatchStream):
+                subscriber.end_at_once(*status)
+            else:
+                subscriber.end(*status)
         for group in list(self.groups.values()):
             self.drop(group)
         for session in list(self.sessions.values()):
@@ -184,8 +200,7 @@ class WatchHub:
         """Moves the upstream streams to the new active endpoint."""
         self.version.reset()
         self.endpoint_changes += 1
-        for group in self.groups.values():
-            group.begin_auth_round()  # checks in flight go to the previous endpoint
+        self.run_for_each(list(self.groups.values()), Group.begin_auth_round)
         for session in list(self.sessions.values()):
             session.reconnect()
 
@@ -253,7 +268,7 @@ class WatchHub:
 
     def _first_with_capacity(self, key: SessionKey) -> SessionKey:
         """The first shard from this one on that is not full. It reuses the session's own key object, for
-        `WatchStream.serving_sessions`.
+        `Survey`.
 
         etcd gets no further shards. It serves each stream on its own, so while keys are written, their progress
         responses rarely have one revision."""

@@ -90,6 +90,8 @@ class RequestQueue:
         self._backoff_s = RETRY_BACKOFF.first_s
         self._min_revision = 0
         """A revision that the cluster had reached before the current checks were sent."""
+        self._endpoint_changes = 0
+        """The hub's count when they were sent."""
         hub.call_soon(self._next_batch)
 
     def add(self, request: QueuedRequest) -> None:
@@ -108,6 +110,7 @@ class RequestQueue:
         fallback_range: Range | None = None
         starts: list[int] = []
         self._min_revision = self._hub.progress_revision
+        self._endpoint_changes = self._hub.endpoint_changes
         for request in self._batch:
             if request.key_range is None or request.stream.is_closed:
                 continue
@@ -194,7 +197,7 @@ class RequestQueue:
         if pending and not hub.header:
             self._fetch_header()
             return
-        if any(request.group is not None and request.group.auth_round != request.auth_round for request in pending):
+        if any(map(self._is_outdated, pending)):
             self._check_batch()  # the response may be from a member or cluster that is no longer in use
             return
         header = hub.terms.with_latest_term(hub.header)
@@ -212,6 +215,12 @@ class RequestQueue:
             hub.call_soon(self._next_batch)
         else:
             del hub.queues[self._metadata]
+
+    def _is_outdated(self, request: QueuedRequest) -> bool:
+        """After a change of the endpoint, the groups' rounds change only in steps."""
+        if request.group is None:
+            return False
+        return request.group.auth_round != request.auth_round or self._endpoint_changes != self._hub.endpoint_changes
 
     def _respond(self, request: QueuedRequest, header: bytes) -> None:
         stream = request.stream

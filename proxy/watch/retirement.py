@@ -15,6 +15,7 @@ from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchRequest, WatchResponse
 from kvorum.proxy.callers.checks import permission_check_txn
 from kvorum.proxy.forward.calls import StreamCallbacks
+from kvorum.proxy.watch.progress import Survey
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.spec import Spec, create_message
 from kvorum.proxy.watch.stream import WatchStream
@@ -44,7 +45,7 @@ class ProxyRetirement(Retirement):
                 )
         super().__init__([*streams], status, probes, hub.call_later)
         self.credentials = streams[-1].credentials
-        self._sessions = {session: None for stream in streams for session in stream.serving_sessions()}
+        self._sessions = dict.fromkeys(Survey(cohort for _, cohort in cohorts).sessions(hub))
         # A watch that has received all of its history counts as behind until its own session reports progress.
         self._sessions |= {hub.sessions[cohort.upstream.key]: None for _, cohort in cohorts if cohort.upstream}
         if hub.version.has_ordered_progress is False or not any(item.stream.is_open for item in self._sessions):

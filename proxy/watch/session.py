@@ -100,7 +100,7 @@ class WatchSession:
             shards.sessions[self] = None
         self._closed = False
         self._timers: dict[str, Timer] = {}
-        self.stream = UpstreamWatchStream(self, self._open_stream)
+        self.stream = UpstreamWatchStream(self, self._open_stream, hub.time_share)
         self._backoff_s = RETRY_BACKOFF.first_s
         self._waiting: dict[ProgressWaiter, tuple[float, int]] = {}
         """Waiters for progress: (deadline, progress requests already sent)."""
@@ -113,6 +113,8 @@ class WatchSession:
         self._received: Counter[int] = Counter()
         """Recent bytes of events, by watch ID."""
         self._received_bytes = 0
+        self._reopenings = 0
+        """Those that wait in the time share, as behind a pass over its watches. Only the last opens the stream."""
         self._reopen()
 
     def _open_stream(self, handler: CallHandler) -> ClientStream:
@@ -136,7 +138,7 @@ class WatchSession:
 
     def create(self, watch: UpstreamWatch) -> None:
         self.stream.create(watch)
-        if not self.stream.is_open and "reopen" not in self._timers:
+        if not (self.stream.is_open or self._is_reopening_later):
             self.stream.open()
         if watch.cohort is None:
             if "refresh" not in self._timers:
@@ -302,24 +304,45 @@ class WatchSession:
     def on_upstream_lost(self, code: int, text: str) -> None:
         if self._closed:
             return
-        self._set_timer("reopen", self._backoff_s, self._reopen)
+        self._set_timer("reopen", self._backoff_s, self._schedule_reopening)
         self._backoff_s = RETRY_BACKOFF.after(self._backoff_s)
         if not is_permanent_error(code, text) and text != errors.NO_LEADER.message:
             self._interrupt()
         elif self.key == LEADER_SESSION:
             self._hub.on_leader_lost(Status(code, text))
         else:
-            for watch in list(self.stream.watches):
-                if watch.state is not UpstreamState.CLOSED:
-                    watch.group.on_rejected(watch, Status(code, text))
+            self._pass_over_watches(lambda watch: watch.group.on_rejected(watch, Status(code, text)))
 
     def _interrupt(self) -> None:
         self._hub.version.reset()
         self._waiting = {waiter: (deadline, 0) for waiter, (deadline, _) in self._waiting.items()}
         self._is_unanswered = False
-        for watch in list(self.stream.watches):
+        self._pass_over_watches(lambda watch: watch.group.on_interrupted(watch))
+
+    def _pass_over_watches(self, action: Callable[[UpstreamWatch], None]) -> None:
+        """Runs in steps, because all streams to a member end together. To a group whose turn has not come yet, the
+        stream only seems to end a little later."""
+
+        def visit(watch: UpstreamWatch) -> None:
             if watch.state is not UpstreamState.CLOSED:
-                watch.group.on_interrupted(watch)
+                action(watch)
+
+        self._reopenings += 1
+        self._hub.run_for_each(list(self.stream.watches), visit)
+        self._hub.time_share.call(self._reopen_if_due)
+
+    def _schedule_reopening(self) -> None:
+        self._reopenings += 1
+        self._hub.time_share.call(self._reopen_if_due)
+
+    def _reopen_if_due(self) -> None:
+        self._reopenings -= 1
+        if not (self._closed or self._is_reopening_later):
+            self._reopen()
+
+    @property
+    def _is_reopening_later(self) -> bool:
+        return self._reopenings > 0 or "reopen" in self._timers
 
     def _reopen(self) -> None:
         if (self.stream.watches or self.key == LEADER_SESSION) and not self.stream.is_open:
@@ -330,11 +353,8 @@ class WatchSession:
 
     def reconnect(self) -> None:
         """Moves the stream to the new active endpoint."""
-        was_open = self.stream.is_open
         self.stream.close()
         self._interrupt()  # also between retries: the previous endpoint authorized those who joined
-        if was_open:
-            self._reopen()
 
     def _set_timer(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
         self._cancel_timer(name)

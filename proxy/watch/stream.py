@@ -28,8 +28,8 @@ from kvorum.proxy.tenants.tenant import Tenant
 from kvorum.proxy.watch.batch import Batch, header_field
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase, Wire, fields_of, first_field_of
 from kvorum.proxy.watch.oversized import Relay
+from kvorum.proxy.watch.progress import ProgressWait
 from kvorum.proxy.watch.requests import QueuedRequest, RequestKind
-from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.spec import Spec
 from kvorum.proxy.watch.states import Authorization
 from kvorum.proxy.watch.upstream_stream import LOGIN_ERRORS, LOGIN_NEEDED
@@ -45,9 +45,6 @@ SHARE_BYTES: Final = 8 << 10
 
 IDLE_S: Final = 0.5
 """How long a writable stream waits for a watch that gets its events from the member, before all others resume."""
-
-_AHEAD: Final = -1
-"""No revision is complete, because one upstream stream has delivered an event beyond another's position."""
 
 _Resume = Callable[[Sequence[Cohort]], None]
 
@@ -68,8 +65,10 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     """Whether the stream has been full since the timer for `IDLE_S` started; None without that timer."""
     _next_pass: _Resume | None = None
     """How the scheduled pass over very many parked cohorts resumes them, unless it has begun."""
-    _responded: frozenset[WatchSession] = frozenset()
-    """The upstream streams that have reported progress since very many watches were last visited for it."""
+    _progress: ProgressWait | None = None
+    """From its first progress request on."""
+    _is_ending = False
+    """Whether its wire has closed. Very many watches are then still being removed."""
 
     def __init__(
         self,
@@ -87,14 +86,12 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         self._tenant = tenant
         if tenant is not None:
             tenant.streams[self] = self._end_for_tenant
-        self._sessions: dict[WatchSession, int] = {}
-        """Where it waits for progress, with the revision of each one's first response, or 0."""
-        self._min_progress = 0
+        self.min_progress = 0
         """The highest revision of a `created` or progress response that it has sent."""
         self.namespace = namespace
         self.pending_creates: dict[bytes, QueuedRequest] = {}
         self.parked_cohorts: dict[tuple[Spec, int], Cohort] = {}
-        self._last_start = 0
+        self.last_start = 0
         """The highest start revision of any watch."""
         self._delayed: list[tuple[WatchRequest, int]] = []
         """A create that waits for the tenant's rate, and any requests that arrived before reading was paused."""
@@ -107,9 +104,23 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self.user_name = token.removeprefix(FORWARDED_NAME).encode()
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        if not self.is_closed:
+        if not (self.is_closed or self._is_ending):
+            self._is_ending = True
             self._leave_tenant()
+            self._close_relay()
             self._on_departure(self._hub.time_share)
+
+    def end(self, code: int, text: str) -> None:
+        """Closes the wire at once. Very many watches are removed in steps, as after the client's departure."""
+        if not (self.is_closed or self._is_ending):
+            self.on_cancel(None)
+            self.wire.end(code, text)
+
+    def end_at_once(self, code: int, text: str) -> None:
+        """Also removes all watches before it returns, because their groups are about to be dropped."""
+        self.end(code, text)
+        if not self.is_closed:
+            self._close()
 
     def on_retire(self, status: Status) -> bool:
         if not self.is_retiring:
@@ -193,7 +204,10 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         if self._order is not None and not self.wire.writable:
             self._order.pace.on_full(self._hub.now())
 
-    on_parked = _note_if_full
+    def on_parked(self) -> None:
+        self._note_if_full()
+        if self._progress is not None:
+            self._progress.on_parked()
 
     def _serve_share(self, order: ResumeOrder, cohort: Cohort) -> None:
         buffer, start = cohort.group.buffer, cohort.next_revision
@@ -253,7 +267,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def _start_relay(self, cohort: Cohort) -> None:
         """The watch stays parked meanwhile. After a change of the round, the member authorizes the relay."""
-        if self._relay is None and self.wire.writable:
+        if self._relay is None and self.wire.writable and not self._is_ending:
             id_field = first_field_of(cohort.members[self])
             on_done = partial(self._on_relayed, cohort, id_field)
             self._relay = Relay(self, cohort, id_field, on_done)
@@ -337,9 +351,11 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         id_field = self._admit_watch(request.watch_id, key, range_end)
         group = self._hub.acquire_group(Spec(*key_range, flags_of(request) & ~RESUMED, namespace), self._tenant)
         queued = QueuedRequest(RequestKind.CREATE, self, group.spec[:2], size_bytes, id_field, group, start=start)
-        self._last_start = max(self._last_start, start)
+        self.last_start = max(self.last_start, start)
         self.watches[id_field] = None
         self.pending_creates[id_field] = queued
+        if self._progress is not None:
+            self._progress.on_new_watch(id_field)
         if request.progress_notify:
             group.progress_watches.setdefault(self, {})[id_field] = start
         self._enqueue(queued)
@@ -399,7 +415,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     # Responses.
 
     def send_created(self, queued: QueuedRequest, header: bytes, revision: int) -> None:
-        self._min_progress = max(self._min_progress, revision)
+        self.min_progress = max(self.min_progress, revision)
         self.wire.send(header + queued.id_field + CREATED)
         if not queued.is_canceled:
             self.pending_creates.pop(queued.id_field, None)
@@ -413,83 +429,31 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         self.wire.send(encode_rejected(header, rejection_text(*status)))
 
     def await_progress(self) -> None:
-        """Waits on every upstream stream that serves a watch. There is no response without one (WP7)."""
-        self._stop_waiting()
-        self._sessions = self.serving_sessions()
-        for session in list(self._sessions):
-            session.await_progress(self)
-        if not self._sessions:
-            self.on_progress_timeout()
+        self._progress = self._progress or ProgressWait(self._hub, self)
+        self._progress.begin()
 
-    def serving_sessions(self) -> dict[WatchSession, int]:
-        upstreams = (cohort.group.upstream for cohort in self.watches.values() if cohort is not None)
-        keys = {id(upstream.key): upstream.key for upstream in upstreams if upstream is not None}  # hashing is slow
-        return {self._hub.sessions[key]: 0 for key in keys.values()}
-
-    def _stop_waiting(self) -> None:
-        sessions, self._sessions = self._sessions, {}
-        self._responded = frozenset()
-        for session in sessions:
-            session.remove_waiter(self)
-
-    def on_progress(self, session: WatchSession, revision: int, header: bytes) -> None:
-        """Reports a revision up to which all watches are complete (WP6). While keys are written, each upstream stream
-        responds with another revision. Any of them is recent enough."""
-        self._sessions[session] = self._sessions[session] or revision
-        if len(self.watches) > STEP_WATCHES and not self._is_visit_due(session):
-            return
-        complete = self._complete_revision()
-        if complete >= min(filter(None, self._sessions.values())):
-            self._stop_waiting()
-            self._min_progress = max(self._min_progress, complete)
-            self._resume_from = dict.fromkeys(self._resume_from, complete + 1)
-            reply = WatchResponse.FromString(header)
-            reply.header.revision, reply.watch_id = complete, NO_WATCH
-            # Sent even if the stream is full: its requests are then not read, which bounds these responses (WP9).
-            self.wire.send(reply.SerializeToString())
-        elif self.serving_sessions().keys() - self._sessions.keys():  # a watch has moved
-            self.await_progress()
-        elif complete == _AHEAD and session.shards is not None and session.shards.have_responded(self._sessions):
-            session.shards.request_progress()  # without the backoff: the next round probably succeeds
-
-    def _is_visit_due(self, session: WatchSession) -> bool:
-        """Very many watches are on many upstream streams, and are visited only after the last response. Other clients
-        may always have a request open on some stream, so each is awaited once per visit."""
-        self._responded |= {session}
-        if any(item.has_open_progress_request for item in self._sessions.keys() - self._responded):
-            return False
-        self._responded = frozenset()
-        return True
-
-    @property
-    def expects_progress(self) -> bool:
-        """Whether a member would still respond: it is only late, or the watches are catching up."""
-        if not all(self._sessions.values()) and self._hub.version.has_ordered_progress is not False:
-            return True
-        return any(cohort is not None and cohort.phase is CohortPhase.BEHIND for cohort in self.watches.values())
-
-    def on_progress_timeout(self) -> None:
-        """A progress request is still unanswered. If flow control is the cause, it is repeated later (WP9)."""
-        if (serving := self.serving_sessions()) and serving.keys() != self._sessions.keys():
-            self.await_progress()
+    def send_progress(self, revision: int, header: bytes) -> None:
+        """It is sent even if the stream is full: its requests are then not read, which bounds these responses (WP9)."""
+        self.min_progress = max(self.min_progress, revision)
+        id_fields, self._resume_from = self._resume_from, {}
+        if len(id_fields) <= STEP_WATCHES:
+            self._set_resume_from(id_fields, revision + 1)
         else:
-            self._stop_waiting()
-            self._progress_pending = bool(self.parked_cohorts)
+            parts = batched(id_fields, STEP_WATCHES, strict=False)
+            self._hub.time_share.run(map(partial(self._set_resume_from, revision=revision + 1), parts))
+        reply = WatchResponse.FromString(header)
+        reply.header.revision, reply.watch_id = revision, NO_WATCH
+        self.wire.send(reply.SerializeToString())
 
-    def _complete_revision(self) -> int:
-        """The revision that all watches have reached; 0 unless they are live and none starts just after it (WP4). A
-        watch may be further ahead only if the client cannot know that, because it would resume from this revision.
-        Otherwise the result is `_AHEAD`."""
-        live = CohortPhase.LIVE
-        groups = [cohort.group for cohort in self.watches.values() if cohort is not None and cohort.phase is live]
-        if not groups or len(groups) < len(self.watches):
-            return 0
-        revision: int = min(map(attrgetter("position"), groups))
-        known = max(self._min_progress, self._last_start)
-        further = (group for group in groups if group.position > revision)
-        if any(max(known, group.last_event, group.last_notified) > revision for group in further):
-            return _AHEAD
-        return 0 if revision + 1 == self._last_start else revision
+    def _set_resume_from(self, id_fields: Iterable[bytes], revision: int) -> None:
+        """Between steps, a watch may be cancelled, and another may take its ID."""
+        for id_field in id_fields:
+            if id_field in self.watches:
+                self._resume_from.setdefault(id_field, revision)
+
+    def on_progress_dropped(self) -> None:
+        """A progress request gets no response. If flow control is the cause, it is repeated later (WP9)."""
+        self._progress_pending = bool(self.parked_cohorts)
 
     def end_watch(self, id_field: bytes, reply: WatchResponse) -> None:
         header = header_field(reply.header) if reply.HasField("header") else b""
@@ -531,13 +495,16 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             del tenant.streams[self]
             tenant.create_pacer.waiting.pop(self, None)
 
+    def _close_relay(self) -> None:
+        relay, self._relay = self._relay, None
+        if relay is not None:
+            relay.close()
+
     def _close(self) -> None:
         self._leave_tenant()
         cohorts = dict.fromkeys(filter(None, self.watches.values()))
         super()._close()
-        relay, self._relay = self._relay, None
-        if relay is not None:
-            relay.close()
+        self._close_relay()
         for cohort in cohorts:
             cohort.group.remove_stream(cohort, self)
         self._hub.drop_unused([cohort.group for cohort in cohorts])
@@ -546,5 +513,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             queued.group.progress_watches.pop(self, None)
         self.pending_creates.clear()
         self._order = self._catch_up = None
-        self._stop_waiting()
+        progress, self._progress = self._progress, None
+        if progress is not None:
+            progress.close()
         self._hub.remove_stream(self)

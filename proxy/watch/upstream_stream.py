@@ -17,6 +17,7 @@ from google.protobuf.message import DecodeError
 from kvorum import errors
 from kvorum.base.protocol.access_losses import NOTICE_WATCH_ID, with_identity
 from kvorum.base.protocol.watch_replies import NO_WATCH
+from kvorum.base.tenancy.time_slices import Steps, TimeShare
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, Fields, PieceConsumer, PieceReceiver
 from kvorum.errors import Code, Status
@@ -27,6 +28,7 @@ from kvorum.proxy.watch.loss_sweep import LossSweep
 from kvorum.proxy.watch.oversized import Skimmer, is_oversized
 from kvorum.proxy.watch.spec import create_message
 from kvorum.proxy.watch.states import UPSTREAM_TRANSITIONS, UpstreamState
+from kvorum.server.watch.stream import STEP_WATCHES
 
 if TYPE_CHECKING:
     from kvorum.proxy.watch.cohort import Cohort
@@ -145,7 +147,10 @@ class UpstreamWatch:
 class UpstreamWatchStream(PieceReceiver):
     """A reopenable Watch stream to a member, with its watches. It is also the stream's response handler."""
 
-    def __init__(self, owner: WatchSession, open_stream: Callable[[UpstreamWatchStream], ClientStream]) -> None:
+    def __init__(
+        self, owner: WatchSession, open_stream: Callable[[UpstreamWatchStream], ClientStream], time_share: TimeShare
+    ) -> None:
+        self._time_share = time_share
         self._owner = owner
         self._open_stream = open_stream
         self._stream: ClientStream | None = None
@@ -162,6 +167,10 @@ class UpstreamWatchStream(PieceReceiver):
         """The oldest pending progress request; 0 if there is none."""
         self.losses: LossSweep | None = None
         """Once the member has reported any."""
+        self._is_flush_scheduled = False
+        self._message_holds = 0
+        self._held_messages: list[Callable[[], None]] = []
+        """The callbacks that handle them."""
 
     @property
     def is_open(self) -> bool:
@@ -179,6 +188,7 @@ class UpstreamWatchStream(PieceReceiver):
         self._pending_creates.clear()
         self.by_id.clear()
         self._held = None
+        self._held_messages.clear()
         if self.losses is not None:
             self.losses.stop()
             self.losses = None
@@ -257,24 +267,73 @@ class UpstreamWatchStream(PieceReceiver):
             self._stream.send_framed(codec.frame(WatchExtension(awaited_revision=revision).SerializeToString()))
 
     def _flush_queue(self) -> None:
-        stream, queue = self._stream, self._queue
-        while queue and stream is not None and stream.writable:
-            parts: list[bytes] = []
-            size_bytes = 0
-            while queue and size_bytes < SEND_BYTES:
-                item = queue.popleft()
-                if isinstance(item, UpstreamWatch):
-                    if item.state is UpstreamState.CLOSED:
-                        continue
-                    item.set_state(UpstreamState.CREATING)
-                    watch_id = item.watch_id = self._next_watch_id
-                    self._next_watch_id += 1
-                    self.by_id[watch_id] = self._pending_creates[watch_id] = item
-                    item = codec.frame(item.encode_create())
-                parts.append(item)
-                size_bytes += len(item)
-            if parts:
-                stream.send_framed(b"".join(parts))
+        """A long queue is sent in steps, because all streams to a member are reopened together."""
+        if self._is_flush_scheduled:
+            return
+        if len(self._queue) <= STEP_WATCHES:
+            while self._may_send:
+                self._send_batch()
+        elif self._may_send:
+            self._is_flush_scheduled = True
+            self._time_share.run(self._flush_steps())
+
+    def _flush_steps(self) -> Steps:
+        while self._may_send:
+            self._send_batch()
+            yield
+        self._is_flush_scheduled = False
+
+    @property
+    def _may_send(self) -> bool:
+        return bool(self._queue) and self._stream is not None and self._stream.writable
+
+    def _send_batch(self) -> None:
+        assert self._stream is not None
+        queue = self._queue
+        parts: list[bytes] = []
+        size_bytes = 0
+        while queue and size_bytes < SEND_BYTES and len(parts) < STEP_WATCHES:
+            item = queue.popleft()
+            if isinstance(item, UpstreamWatch):
+                if item.state is UpstreamState.CLOSED:
+                    continue
+                item.set_state(UpstreamState.CREATING)
+                watch_id = item.watch_id = self._next_watch_id
+                self._next_watch_id += 1
+                self.by_id[watch_id] = self._pending_creates[watch_id] = item
+                item = codec.frame(item.encode_create())
+            parts.append(item)
+            size_bytes += len(item)
+        if parts:
+            self._stream.send_framed(b"".join(parts))
+
+    # Holding messages.
+
+    @property
+    def has_held_messages(self) -> bool:
+        return bool(self._held_messages)
+
+    def hold_messages(self) -> None:
+        """No watch advances until each such call is followed by `release_messages`."""
+        self._message_holds += 1
+
+    def release_messages(self) -> None:
+        self._message_holds -= 1
+        if self._message_holds or not self._held_messages:
+            return
+        stream = self._stream
+        held, self._held_messages = self._held_messages, []
+        for handle in held:
+            if self._stream is stream:
+                handle()  # a progress response may begin another hold
+        if stream is not None and self._stream is stream and not self._held_messages:
+            stream.resume_reading()
+
+    def _hold(self, handle: Callable[[], None]) -> None:
+        """Later messages wait in the stream's window, and then at the member."""
+        assert self._stream is not None
+        self._held_messages.append(handle)
+        self._stream.pause_reading()
 
     # Transport callbacks.
 
@@ -290,7 +349,11 @@ class UpstreamWatchStream(PieceReceiver):
         return Skimmer(partial(self._on_oversized, size_bytes)) if is_oversized(size_bytes) else None
 
     def _on_oversized(self, size_bytes: int, watch_id: int, first: int, last: int) -> None:
-        if self._stream is not None and (watch := self.by_id.get(watch_id)) is not None:
+        if self._stream is None:
+            return
+        if self._message_holds:
+            self._hold(partial(self._on_oversized, size_bytes, watch_id, first, last))
+        elif (watch := self.by_id.get(watch_id)) is not None:
             if self.losses is not None:
                 self.losses.review(watch)
             self._owner.on_upstream_events(watch_id, size_bytes)
@@ -298,6 +361,9 @@ class UpstreamWatchStream(PieceReceiver):
 
     def on_message(self, message: bytes) -> None:
         if self._stream is None:
+            return
+        if self._message_holds:
+            self._hold(partial(self.on_message, message))
             return
         try:
             reply: EventsResponse

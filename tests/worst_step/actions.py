@@ -10,6 +10,7 @@ from math import prod
 from typing import NamedTuple
 
 from kvorum.base.protocol.request_kinds import is_read_only
+from kvorum.node.check import MAX_TENANT_KEY_BYTES
 from kvorum.node.links.requests import Op
 from kvorum.node.links.watches import Create
 from kvorum.pb import rpc_pb2 as rpc
@@ -36,12 +37,6 @@ MAX_REWRITES = 1_000_000
 
 LARGEST_VALUE_BYTES = 1535 << 10
 """Just below the default of --max-request-bytes."""
-
-LONGEST_KEY_BYTES = 16 << 10
-"""The bound is promised up to this size. RocksDB copies whole keys in each seek, and in its lists of files."""
-
-MAX_OVERLAPPING_RANGES = 10_000
-"""The bound is promised up to this many distinct watched ranges around one key. An event matches them in one step."""
 
 LEASE = 1
 TTL_S = 1_000_000
@@ -154,7 +149,7 @@ def large_values(member, count, first):
         member.send_writes([rpc.PutRequest(key=key(number), value=bytes([number]) * LARGEST_VALUE_BYTES)])
 
 
-@kind(HISTORIES, key_bytes=(1000, LONGEST_KEY_BYTES), leased=BOOL)
+@kind(HISTORIES, key_bytes=(1000, MAX_TENANT_KEY_BYTES), leased=BOOL)
 def long_keys(member, key_bytes, leased):
     """They take at most 3 MiB. All of them can be in one response, which is exempt from the bound: that of a watch
     with their deletion, or that with their lease's keys."""
@@ -176,8 +171,6 @@ def watches(member, count, ranges, prev_kv):
     def span(number):
         return {"same": SPANS["prefix"], "keys": (key(number), b""), "overlapping": (b"k/", key(number + 1))}[ranges]
 
-    if ranges == "overlapping":
-        count = min(count, MAX_OVERLAPPING_RANGES)
     first = member.last_handle + 1
     member.last_handle += count
     member.send_watches(Create(first + number, *span(number), 0, PREV * prev_kv) for number in range(count))

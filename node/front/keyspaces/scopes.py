@@ -12,6 +12,7 @@ from kvorum.base.protocol.keyspaces import ANY_EPOCH
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.errors import Status
+from kvorum.node.check import MAX_TENANT_KEY_BYTES
 from kvorum.node.front.auth.tokens import read_with_retry
 from kvorum.node.front.dispatch.calls import PendingCalls
 from kvorum.node.front.dispatch.notices import Access
@@ -128,6 +129,7 @@ class Scopes:
         calls = KeyspaceCalls(self._calls, *address)
         member = replace(self.default.member, calls=calls, client_cert_auth=False, streams={}, metadata_cache={})
         member.time_share = TimeShare(self._shared.time_slices, keyspace_id=address[0])
+        member.limits = replace(member.limits, max_key_bytes=MAX_TENANT_KEY_BYTES)
         scope = Scope(self._shared, member, number, partial(self._send_to_watch, number, address[0].to_bytes(8)))
         scope.set_access(access)
         self._calls.windows.has_tenants = True

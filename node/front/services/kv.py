@@ -120,8 +120,12 @@ def handlers(member: Member) -> dict[str, Handler]:
 
         return handle
 
+    def check_put(request: PutRequest) -> None:
+        check.check_put(request, limits.max_key_bytes)
+
     def txn(call: ServerCall, caller: Caller, message: bytes) -> None:
-        if parse_guarded_put(message) and limits.max_txn_ops > 0 and not is_too_large(limits, message):
+        is_within_limits = limits.max_txn_ops > 0 and len(message) <= limits.max_key_bytes
+        if is_within_limits and parse_guarded_put(message) and not is_too_large(limits, message):
             calls.propose(call, Op.TXN, message, caller.user)
         elif (share := member.time_share) is None:
             for _ in check_and_send_txn(call, caller, message):
@@ -132,7 +136,7 @@ def handlers(member: Member) -> dict[str, Handler]:
     def check_and_send_txn(call: ServerCall, caller: Caller, message: bytes) -> Steps:
         try:
             request = TxnRequest.FromString(message)
-            yield from check.check_txn_steps(request, limits.max_txn_ops)
+            yield from check.check_txn_steps(request, limits.max_txn_ops, limits.max_key_bytes)
         except DecodeError as error:
             call.fail(*unmarshal_error(error))
         except ApiError as error:
@@ -157,7 +161,7 @@ def handlers(member: Member) -> dict[str, Handler]:
     return {
         methods.USAGE: parsing(UsageRequest, usage),
         methods.RANGE: range_,
-        methods.PUT: proposal_handler(PutRequest, check.check_put, Op.PUT),
+        methods.PUT: proposal_handler(PutRequest, check_put, Op.PUT),
         methods.DELETE_RANGE: proposal_handler(DeleteRangeRequest, check.check_delete_range, Op.DELETE_RANGE),
         methods.TXN: txn,
         methods.COMPACT: proposal_handler(CompactionRequest, lambda _: None, Op.COMPACT),

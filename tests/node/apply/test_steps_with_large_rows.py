@@ -13,6 +13,7 @@ from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.steps import Work
 from kvorum.node.apply.mvcc.txn import WriteTxn, run_delete_range, run_txn
 from kvorum.node.apply.reads.sliced import SLICE_ROWS
+from kvorum.node.check import MAX_TENANT_KEY_BYTES
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from tests.node.apply.call_sizes import record_sizes
 from tests.worst_step import actions
@@ -124,8 +125,8 @@ def test_long_keys_are_deleted_and_compacted_in_small_batches(tmp_path, monkeypa
 
 def test_step_of_a_delete_passes_few_long_keys(tmp_path):
     with closing(MeasuredMember(tmp_path)) as member:
-        actions.long_keys(member, key_bytes=actions.LONGEST_KEY_BYTES, leased=False)
+        actions.long_keys(member, key_bytes=MAX_TENANT_KEY_BYTES, leased=False)
         mvcc = member.tenant.store.mvcc
         deleting = run_delete_range(WriteTxn(mvcc), DeleteRangeRequest(key=b"\0", range_end=b"\0"))
         remaining = [len(mvcc.current.index), *(len(mvcc.current.index) for _ in deleting), 0]
-    assert max(before - after for before, after in pairwise(remaining)) * actions.LONGEST_KEY_BYTES <= 300 << 10
+    assert max(before - after for before, after in pairwise(remaining)) * MAX_TENANT_KEY_BYTES <= 300 << 10

@@ -6,6 +6,7 @@ from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.node.apply import event_feed
 from kvorum.node.links.events import decode_request, encode_marker, encode_revision
 from kvorum.node.links.watches import Create, encode_create
+from kvorum.node.watch import catchup, large, registry
 from kvorum.node.watch.large import SLICE_EVENTS
 from kvorum.node.watch.registry import Registry
 from tests.node.watch.assembly import World, revisions
@@ -95,3 +96,28 @@ def test_front_delivers_tenants_burst_over_several_iterations():
     while soon:
         soon.pop()()
     assert (revisions(client.take()), done) == (expected, [True])
+
+
+@pytest.mark.parametrize("is_synced", [True, False])
+def test_key_in_many_watched_ranges_is_delivered_in_items_of_few_recipients(monkeypatch, is_synced):
+    for module in (catchup, large, registry):
+        monkeypatch.setattr(module, "SLICE_RANGES", 8)
+    recipients = []
+
+    def record(encode, position):
+        return lambda *args: recipients.append(len(args[position])) or encode(*args)
+
+    monkeypatch.setattr(registry, "encode_events", record(registry.encode_events, 1))
+    monkeypatch.setattr(catchup, "encode_caught_up", record(catchup.encode_caught_up, 2))
+    world = World()
+    client = world.fronts[0].open(mark_bytes=1 << 30)
+    written = [] if is_synced else [world.put(b"z"), world.put(b"z")]
+    for number in range(20):
+        client.create(b"%03d" % number, b"\0", start_revision=0 if is_synced else written[0])
+    world.run()
+    written = written or [world.put(b"z"), world.put(b"z")]
+    world.run()
+    replies = client.take()
+    for watch_id in range(20):
+        assert revisions([reply for reply in replies if reply.watch_id == watch_id]) == written
+    assert recipients == [8, 8, 4] * 2

@@ -83,3 +83,11 @@ def test_match_cache_is_bounded() -> None:
     before = len(index._cache)
     assert index.match(b"a" * 10_000) == (1,)
     assert len(index._cache) == before, "long keys are not remembered"
+
+
+def test_limited_search_stops_early_and_leaves_no_partial_result_in_the_cache():
+    index = RangeIndex()
+    for number in range(20):
+        index.add((b"%02d" % number, b"z"), number)
+    assert len(index.match(b"k", 5)) == 6
+    assert sorted(index.match(b"k")) == list(range(20))

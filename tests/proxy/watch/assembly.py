@@ -5,18 +5,22 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Callable
+from itertools import count
 from types import SimpleNamespace
 from typing import Any
 
 from kvorum import errors
-from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
+from kvorum.base.tenancy.time_slices import SLICE_S, TimeShare, TimeSlices
 from kvorum.base.upstream.upstream import encode_metadata
 from kvorum.base.wire.grpc.calls import CallHandler, Fields, UnaryDone
 from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import ResponseHeader, StatusResponse, TxnRequest, TxnResponse, WatchRequest
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.tenants.tenant import Tenant
+from kvorum.proxy.watch import hub, progress, upstream_stream
+from kvorum.proxy.watch import stream as proxy_stream
 from kvorum.proxy.watch.hub import WatchHub
+from kvorum.server.watch import stream as base_stream
 from kvorum.server.watch.stream import rejection_text
 from tests.fakes import Head, pool_on
 from tests.node.watch.assembly import CLUSTER_ID, MEMBER_ID, TERM, Client, World
@@ -24,6 +28,17 @@ from tests.proxy.watch.invariants import check_invariants
 
 MAX_CHECKED_WATCHES = 50  # recounting more after each step would take quadratic time
 DENIED = (Code.PERMISSION_DENIED, "etcdserver: permission denied")
+
+
+def slow_clock() -> Callable[[], float]:
+    """Each step takes a whole slice by it."""
+    ticks = count()
+    return lambda: 2 * SLICE_S * next(ticks)
+
+
+def set_step_watches(monkeypatch, watches: int) -> None:
+    for module in (base_stream, hub, progress, proxy_stream, upstream_stream):
+        monkeypatch.setattr(module, "STEP_WATCHES", watches)
 
 
 class Member(World):
@@ -51,6 +66,7 @@ class FakeUpstreamStream:
         self.sent: deque[bytes] = deque()
         self.requests = 0
         self.writable = True
+        self.is_reading = True
 
     connection = SimpleNamespace(has_spare_streams=True)
 
@@ -61,6 +77,12 @@ class FakeUpstreamStream:
             _, size = struct.unpack_from(">BI", framed, offset)
             self.sent.append(framed[offset + 5 : offset + 5 + size])
             offset += 5 + size
+
+    def pause_reading(self) -> None:
+        self.is_reading = False
+
+    def resume_reading(self) -> None:
+        self.is_reading = True
 
     def cancel(self) -> None:
         self.end(Code.CANCELLED, "context canceled")
@@ -93,7 +115,7 @@ class FakeUpstreamStream:
     def step_replies(self, max_messages: int = 1 << 30) -> bool:
         """Delivers replies to the proxy."""
         moved = False
-        while self.client.buffer and self.handler is not None and max_messages:
+        while self.client.buffer and self.handler is not None and self.is_reading and max_messages:
             message = self.client.buffer[0]
             self.client.read(1)
             self.client.replies.clear()
@@ -235,6 +257,11 @@ class FakeUpstream:
 
 class ProxyClient(Client):
     connection = None
+
+    def send_framed(self, framed: bytes, messages: int) -> None:
+        """As a real stream, it drops what is sent after its end. Only one with very many watches may do that."""
+        if self.status is None or self.handler.is_closed:
+            super().send_framed(framed, messages)
 
     def try_send_framed(self, framed: bytes, messages: int) -> bool:
         if not self.writable:

@@ -1,21 +1,22 @@
 """Invariant 9: the work for very many watches is divided into steps, and over upstream streams."""
 
-from itertools import count, pairwise
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
 
+from kvorum import errors
 from kvorum.base.protocol.watch_replies import NO_WATCH
-from kvorum.base.tenancy.time_slices import SLICE_S, TimeShare, TimeSlices
+from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.node.front.watch import stream as member_stream
 from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch import hub, session, shards
-from kvorum.proxy.watch import stream as proxy_stream
 from kvorum.proxy.watch.group import Group
-from kvorum.server.watch import stream as base_stream
+from kvorum.proxy.watch.progress import Survey
+from kvorum.proxy.watch.upstream_stream import UpstreamWatch
 from tests.node.watch.assembly import World, create_watch, revisions
-from tests.proxy.watch.assembly import FakeUpstreamStream, ProxyWorld
+from tests.proxy.watch.assembly import FakeUpstreamStream, ProxyWorld, set_step_watches, slow_clock
 
 WATCHES = 50
 STEP_WATCHES = 8
@@ -24,16 +25,9 @@ SESSION_WATCHES = 20
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
-    for module in (base_stream, proxy_stream):
-        monkeypatch.setattr(module, "STEP_WATCHES", STEP_WATCHES)
+    set_step_watches(monkeypatch, STEP_WATCHES)
     monkeypatch.setattr(hub, "MAX_SESSION_WATCHES", SESSION_WATCHES)
     monkeypatch.setattr(member_stream, "MIN_ANNOUNCED_WATCHES", SESSION_WATCHES // 2)
-
-
-def slow_clock():
-    """Each step takes a whole slice by it."""
-    ticks = count()
-    return lambda: 2 * SLICE_S * next(ticks)
 
 
 def proxy_world(**options):
@@ -61,9 +55,9 @@ def watches_per_session(world):
     return [len(item.stream.watches) for item in world.hub.sessions.values()]
 
 
-def record_calls_per_iteration(monkeypatch, world, name):
-    """Counts the calls of a method of Group, with a new count for each iteration of the proxy's event loop."""
-    calls, method, step_soon = [0], getattr(Group, name), world.step_soon
+def record_calls_per_iteration(monkeypatch, world, name, owner=Group):
+    """Counts the calls of a method, with a new count for each iteration of the proxy's event loop."""
+    calls, method, step_soon = [0], getattr(owner, name), world.step_soon
 
     def counted(*arguments):
         calls[-1] += 1
@@ -73,7 +67,7 @@ def record_calls_per_iteration(monkeypatch, world, name):
         calls.append(0)
         return step_soon()
 
-    monkeypatch.setattr(Group, name, counted)
+    monkeypatch.setattr(owner, name, counted)
     monkeypatch.setattr(world, "step_soon", next_iteration)
     return calls
 
@@ -240,8 +234,8 @@ def test_shards_are_forgotten_with_their_last_stream():
 def test_progress_across_upstream_streams_follows_the_events_and_visits_the_watches_once(monkeypatch):
     world = proxy_world()
     client = with_watches(world, world.open())
-    visits, complete_revision = [], client.handler._complete_revision
-    monkeypatch.setattr(client.handler, "_complete_revision", lambda: visits.append(1) or complete_revision())
+    visits, complete_revision = [], Survey.complete_revision
+    monkeypatch.setattr(Survey, "complete_revision", lambda *args: visits.append(1) or complete_revision(*args))
     written = [world.put(b"k0"), world.put(b"k49")]
     current = world.put(b"other")
     client.progress()
@@ -274,3 +268,128 @@ def test_retention_of_many_groups_ends_in_steps(monkeypatch):
     for _ in range(3):
         world.pass_time(hub.RETAIN_S)
     assert (sum(ended), max(ended)) == (WATCHES, 1)
+
+
+def test_progress_request_visits_the_watches_in_steps(monkeypatch):
+    world = proxy_world()
+    client = with_watches(world, world.open())
+    visited = record_calls_per_iteration(monkeypatch, world, "_add_position", Survey)
+    client.progress()
+    world.settle()
+    assert [reply.watch_id for reply in client.take()] == [NO_WATCH]
+    assert (sum(visited), max(visited)) == (2 * WATCHES, STEP_WATCHES)
+    assert list(client.handler._resume_from.values()) == [world.store.revision + 1] * WATCHES
+
+
+def begin_last_survey(world, client):
+    """Stops when all upstream streams have responded, and the proxy has visited the first watches."""
+    world.put(b"other")
+    send_progress_requests(world, client)
+    for end in world.upstream.streams:
+        respond(world, end)
+    for _ in range(3):
+        world.step_soon()
+    assert not client.take()
+
+
+def deliver_upstream_messages(world):
+    world.member.run_member_only()
+    for end in world.upstream.streams:
+        end.step_replies()
+
+
+def test_events_during_a_survey_follow_its_progress_response():
+    world = proxy_world()
+    client = with_watches(world, world.open())
+    begin_last_survey(world, client)
+    current, written = world.store.revision, []
+    for _ in range(WATCHES):
+        written += [world.put(b"k0"), world.put(b"k49")]
+        deliver_upstream_messages(world)
+        world.step_soon()
+    world.settle()
+    progress, *events = client.take()
+    assert (progress.watch_id, progress.header.revision) == (NO_WATCH, current)
+    assert sorted(revisions(events)) == written
+
+
+def test_survey_does_not_delay_the_events_of_another_tenant():
+    world = proxy_world(prefix=b"large/")
+    client = with_watches(world, world.open())
+    world.prefix = b"small/"
+    neighbour = small_client(world, b"k")
+    begin_last_survey(world, client)
+    written = world.put(b"small/k")
+    deliver_upstream_messages(world)
+    assert (revisions(neighbour.take()), client.take()) == ([written], [])
+
+
+def test_watch_that_is_created_during_a_survey_gets_its_history_before_the_progress():
+    world = proxy_world()
+    written = world.put(b"new")
+    client = with_watches(world, world.open())
+    begin_last_survey(world, client)
+    client.create(b"new", start_revision=written)
+    world.pass_time(0.5)
+    created, event, progress = client.take()
+    assert (created.created, revisions([event]), progress.watch_id) == (True, [written], NO_WATCH)
+
+
+def test_client_that_requests_progress_faster_than_a_survey_still_gets_responses():
+    world = proxy_world()
+    client = with_watches(world, world.open())
+    for iteration in range(10 * WATCHES):
+        if iteration % (WATCHES // STEP_WATCHES) == 0:
+            client.progress()
+        world.step_soon()
+        world.upstream.step_calls()
+        for end in world.upstream.streams:
+            respond(world, end)
+    assert len(client.take()) > 10
+
+
+def test_upstream_streams_resume_when_a_client_leaves_during_its_survey():
+    world = proxy_world()
+    client, other = with_watches(world, world.open()), small_client(world, b"k0")
+    begin_last_survey(world, client)
+    written = world.put(b"k0")
+    deliver_upstream_messages(world)
+    client.handler.on_cancel(None)
+    world.run()
+    assert revisions(other.take()) == [written]
+
+
+@pytest.mark.parametrize("loss", ["disconnect", "switch_endpoint"])
+@pytest.mark.parametrize(("name", "owner"), [("on_interrupted", Group), ("encode_create", UpstreamWatch)])
+def test_watches_move_to_the_next_member_in_steps_and_miss_nothing(monkeypatch, loss, name, owner):
+    world = proxy_world(fronts=2)
+    client = with_watches(world, world.open())
+    calls = record_calls_per_iteration(monkeypatch, world, name, owner)
+    getattr(world.upstream, loss)()
+    written = [world.put(b"k%d" % number) for number in range(WATCHES)]
+    for _ in range(3):
+        world.pass_time(0.1)
+    assert sorted(revisions(client.take())) == written
+    assert (sum(calls), max(calls)) == (WATCHES, STEP_WATCHES)
+
+
+def test_stream_that_the_proxy_ends_is_closed_at_once_and_emptied_in_steps(monkeypatch):
+    world = proxy_world()
+    client = with_watches(world, world.open())
+    removed = record_calls_per_iteration(monkeypatch, world, "discard")
+    client.handler.end(*errors.NO_LEADER)
+    assert (client.status, world.hub.watches) == (errors.NO_LEADER, WATCHES)
+    world.run()
+    assert (max(removed), world.hub.watches, world.upstream_watches) == (STEP_WATCHES, 0, 0)
+
+
+def test_expired_token_ends_a_large_stream_and_spares_the_clients_that_share_its_watches():
+    world = proxy_world()
+    expired = with_watches(world, world.open(metadata={"token": ("expired",)}))
+    other = small_client(world, b"k0", b"k49")
+    world.upstream.rejections[expired.handler.credentials] = errors.INVALID_AUTH_TOKEN
+    world.upstream.disconnect()
+    written = [world.put(b"k0"), world.put(b"k49")]
+    world.pass_time(0.5)
+    assert (expired.status[0], expired.take()) == (errors.Code.UNAVAILABLE, [])
+    assert (sorted(revisions(other.take())), world.hub.watches) == (written, 2)

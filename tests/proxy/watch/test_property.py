@@ -16,7 +16,7 @@ from kvorum.proxy.watch import batch, buffer, requests, session, upstream_stream
 from tests.node.watch.assembly import World
 from tests.node.watch.client_steps import create_identical, finish, play
 from tests.node.watch.oracle import StreamOracle
-from tests.proxy.watch.assembly import ProxyWorld
+from tests.proxy.watch.assembly import ProxyWorld, set_step_watches, slow_clock
 from tests.proxy.watch.invariants import check_invariants
 from tests.seeds import rounds
 
@@ -35,9 +35,12 @@ SIZES = [(1 << 20, 1 << 20, 1 << 20), (300, 1 << 20, 1 << 20), (200, 600, 1 << 2
 step = st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 255), st.integers(0, 255), st.integers(0, 31))
 
 
-@pytest.fixture(autouse=True)
-def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True, params=["at once", "in steps"])
+def small_limits(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Small enough that every limit is reached."""
+    if request.param == "in steps":
+        set_step_watches(monkeypatch, 1)
+        monkeypatch.setattr(Script, "is_slow", True)
     monkeypatch.setattr(watch_replies, "CHUNK_BYTES", 100)
     monkeypatch.setattr(batch, "FRAGMENT_BYTES", 300)
     monkeypatch.setattr(upstream_stream, "SEND_BYTES", 50)
@@ -49,8 +52,13 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 class Script:
     """Plays a list of steps."""
 
+    is_slow = False
+    """Whether each step of long work takes an iteration of the proxy's event loop."""
+
     def __init__(self, mark_bytes: int, buffer_bytes: int, total_buffer_bytes: int) -> None:
         self.world = ProxyWorld(fronts=2, ring_bytes=2500)
+        if self.is_slow:
+            self.world.work_time = slow_clock()
         self.world.upstream.max_txn_ranges = 1 if buffer_bytes == 600 else 128
         self.world.pools.events.max_bytes = total_buffer_bytes
         self.mark_bytes = mark_bytes

@@ -220,6 +220,10 @@ class NullStream:
     def cancel(self) -> None: ...
 
 
+def stream_to_nowhere(owner) -> UpstreamWatchStream:
+    return UpstreamWatchStream(owner, lambda _: cast(ClientStream, NullStream()), ProxyWorld().hub.time_share)
+
+
 class RecordingOwner:
     """Records the progress callbacks of an upstream stream."""
 
@@ -246,7 +250,7 @@ class RecordingGroup(Group):
 def test_WP5_progress_response_does_not_advance_watch_created_after_request() -> None:
     """A member's responses to creates and to progress requests may arrive out of order."""
     owner = RecordingOwner()
-    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(ClientStream, NullStream()))
+    upstream_stream = stream_to_nowhere(owner)
     upstream_stream.open()
     group = RecordingGroup(ProxyWorld().hub, Spec(b"k", b"", 0, None), Pool(0))
     group.advanced = 0
@@ -266,7 +270,7 @@ def test_WP5_progress_response_does_not_advance_watch_created_after_request() ->
 
 def test_WP5_progress_responses_are_matched_to_requests_in_order() -> None:
     owner = RecordingOwner()
-    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(ClientStream, NullStream()))
+    upstream_stream = stream_to_nowhere(owner)
     upstream_stream.open()
     progress = WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString()
     upstream_stream.request_progress()
@@ -281,7 +285,7 @@ def test_WP5_progress_responses_are_matched_to_requests_in_order() -> None:
 
 def test_dropped_progress_requests_are_tracked_only_up_to_a_limit() -> None:
     owner = RecordingOwner()
-    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(ClientStream, NullStream()))
+    upstream_stream = stream_to_nowhere(owner)
     upstream_stream.open()
     for _ in range(100):
         upstream_stream.request_progress()
@@ -291,7 +295,7 @@ def test_dropped_progress_requests_are_tracked_only_up_to_a_limit() -> None:
 
 def test_unsolicited_progress_response_is_ignored() -> None:
     owner = RecordingOwner()
-    upstream_stream = UpstreamWatchStream(owner, lambda _: cast(ClientStream, NullStream()))
+    upstream_stream = stream_to_nowhere(owner)
     upstream_stream.open()
     upstream_stream.on_message(WatchResponse(header=ResponseHeader(revision=9), watch_id=-1).SerializeToString())
     assert owner.covered == []
@@ -304,7 +308,7 @@ def test_upstream_stream_loss_is_reported_once() -> None:
         def on_upstream_lost(self, code: int, text: str) -> None:
             lost.append(code)
 
-    line = UpstreamWatchStream(LossCountingOwner(), lambda _: cast(ClientStream, NullStream()))
+    line = stream_to_nowhere(LossCountingOwner())
     line.open()
     no_trailers: Metadata = {}
     line.on_end(14, "", no_trailers)

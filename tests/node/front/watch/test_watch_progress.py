@@ -1,5 +1,6 @@
 """Rows WP of the contract: progress."""
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -238,3 +239,11 @@ def test_closed_streams_do_not_accumulate_in_progress_timer(world: World) -> Non
     assert len(long_lived.take()) == 1
     world.pass_time(INTERVAL_S)
     assert len(long_lived.take()) == 1
+
+
+def test_tick_that_fires_exactly_on_time_schedules_a_later_one() -> None:
+    deliveries = World().fronts[0].deliveries
+    stream = SimpleNamespace(opened_s=0.0, interval_s=0.1)
+    deliveries.now = lambda: 5 * 0.1  # 0.5 // 0.1 is 4
+    deliveries.schedule_tick(stream)
+    assert deliveries._ticks[0][0] == pytest.approx(0.6)
