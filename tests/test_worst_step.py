@@ -39,7 +39,7 @@ def test_transactions_are_within_the_default_limits(shape):
 def test_simplest_action_of_each_kind_succeeds(tmp_path):
     member = MeasuredMember(tmp_path)
     history = [simplest("keys", leased=True), simplest("users"), simplest("watches")]
-    requests = [simplest(kind) for kind in (*READS, *WRITES) if kind != "watch"]
+    requests = [simplest(kind) for kind in (*READS, *WRITES) if kind not in ("watch", "cancel_watches")]
     for kind, options in (*history, *requests):
         member.outcomes.clear()
         KINDS[kind].run(member, **options)
@@ -47,6 +47,8 @@ def test_simplest_action_of_each_kind_succeeds(tmp_path):
         assert member.outcomes or kind == "watches", kind
     KINDS["watch"].run(member, **simplest("watch", age="oldest").options)
     assert member._watch._state_report()["registrations"] == 101
+    KINDS["cancel_watches"].run(member)
+    assert member._watch._state_report()["registrations"] == 0
     member.close()
 
 

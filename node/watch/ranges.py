@@ -117,10 +117,14 @@ def _insert[T](node: _Node[T] | None, start: bytes, end: bytes | None, value: T)
     if node is None:
         return _Node(start, end, value)
     if _sorts_before(start, end, node):
-        node.left = _insert(node.left, start, end, value)
+        child = node.left = _insert(node.left, start, end, value)
     else:
-        node.right = _insert(node.right, start, end, value)
-    return _balance(node)
+        child = node.right = _insert(node.right, start, end, value)
+    if child.height >= node.height:
+        return _balance(node)
+    if node.max_end is not None and (end is None or end > node.max_end):  # nothing else has changed for this node
+        node.max_end = end
+    return node
 
 
 def _remove[T](node: _Node[T] | None, start: bytes, end: bytes | None) -> _Node[T] | None:

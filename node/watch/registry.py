@@ -71,11 +71,17 @@ MAX_BULKY_RANGES: Final = 1024
 MARKER_REQUESTS: Final = 1024
 """Creates and other requests that one marker completes: a few milliseconds, here and in the front."""
 
+SLICE_CANCELS: Final = 512
+"""The cancels that one iteration handles. Removing a range from the index takes up to 20 us."""
+
 LINGER_S: Final = 10.0
 """Events and previous values are still requested for this long after their last watcher is cancelled."""
 
 LARGE_LINGER_S: Final = 30.0
 """The last large revision is retained for this long after a delivery: a stream's next watch waits for its client."""
+
+_Request = Create | Continue | Positions | int | None
+"""As `decode_watches` yields them."""
 
 
 class Registry:
@@ -103,6 +109,8 @@ class Registry:
         self._history_request = 0
         self._awaiting_request: list[tuple[FrontWatches, Watcher | None]] = []
         self._awaiting_marker: list[tuple[FrontWatches, Watcher | None]] = []
+        self._requests: deque[tuple[FrontWatches, Iterator[_Request]]] = deque()  # frames that wait for the next slice
+        self._slice_cancels = 0
         self._large_delivery: Steps | None = None  # the delivery of a large revision
         self._items: deque[Iterator[DecodedItem]] = deque()  # frames that wait behind it, or for the next slice
         self._slice_ends_at = SLICE_EVENTS  # compared with `events` and the groups' matches
@@ -122,7 +130,9 @@ class Registry:
         self._fronts[number] = FrontWatches(number, Outbox(has_credit, send))
 
     def remove_front(self, number: int) -> None:
-        for watcher in list(self._fronts.pop(number).watchers.values()):
+        front = self._fronts.pop(number)
+        self._requests = deque(frame for frame in self._requests if frame[0] is not front)
+        for watcher in list(front.watchers.values()):
             self._remove_watcher(watcher)
 
     def resize(self, ring_bytes: int) -> None:
@@ -157,23 +167,36 @@ class Registry:
     # requests from the fronts
 
     def on_watches(self, number: int, data: bytes, offset: int) -> None:
-        front = self._fronts[number]
-        for item in decode_watches(data, offset):
-            if item is None:
-                self._awaiting_request.append((front, None))
-            elif isinstance(item, Create):
-                self._create(front, item)
-            elif isinstance(item, Continue):
-                if (watcher := front.watchers.get(item.handle)) is not None:  # otherwise its keyspace was deleted
-                    watcher.container.end_sending(watcher)
-                    self._mark_stalled([watcher])
-            elif isinstance(item, Positions):
-                front.positions, front.is_probed = item, False
-                self._report_positions()
-            else:
-                watcher = front.watchers.get(item)
-                if watcher is not None:  # otherwise the cancel crossed with a COMPACTED item
-                    self._remove_watcher(watcher)
+        self._requests.append((self._fronts[number], decode_watches(data, offset)))
+        self._process_requests()
+
+    def _process_requests(self) -> None:
+        """Those behind a slice of cancels wait for the next iteration: a client may leave with 100,000 watches."""
+        while self._requests and self._slice_cancels < SLICE_CANCELS:
+            front, items = self._requests[0]
+            for item in items:
+                self._on_request(front, item)
+                if self._slice_cancels >= SLICE_CANCELS:
+                    return
+            self._requests.popleft()
+
+    def _on_request(self, front: FrontWatches, item: _Request) -> None:
+        if item is None:
+            self._awaiting_request.append((front, None))
+        elif isinstance(item, Create):
+            self._create(front, item)
+        elif isinstance(item, Continue):
+            if (watcher := front.watchers.get(item.handle)) is not None:  # otherwise its keyspace was deleted
+                watcher.container.end_sending(watcher)
+                self._mark_stalled([watcher])
+        elif isinstance(item, Positions):
+            front.positions, front.is_probed = item, False
+            self._report_positions()
+        else:
+            watcher = front.watchers.get(item)
+            if watcher is not None:  # otherwise the cancel crossed with a COMPACTED item
+                self._slice_cancels += 1
+                self._remove_watcher(watcher)
 
     def _create(self, front: FrontWatches, create: Create) -> None:
         handle, key, range_end, start, flags = create
@@ -483,6 +506,9 @@ class Registry:
     def run_once(self, now_s: float) -> bool:
         """Finishes this iteration's work and sends the output. Returns whether more work is pending."""
         can_continue = True
+        if self._requests:
+            self._process_requests()
+        self._slice_cancels = 0
         if self._items:
             self._process_items()
         if self._large_delivery is not None:
@@ -496,8 +522,8 @@ class Registry:
         if self._released and not self._released[0].release():
             self._released.popleft()
         if self._large_delivery is not None:
-            return can_continue
-        return bool(self._ring_lane.is_ready or self._items or self._released)
+            return can_continue or bool(self._requests)
+        return bool(self._ring_lane.is_ready or self._items or self._released or self._requests)
 
     def _step_large_delivery(self, work: Steps, now_s: float) -> bool:
         """Runs a slice of a large revision; False while it waits for credit."""

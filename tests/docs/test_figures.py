@@ -13,6 +13,7 @@ from kvorum.base.wire.admission import pacer
 from kvorum.base.wire.admission.accounts import Ledger
 from kvorum.base.wire.limits import ServerLimits
 from kvorum.base.wire.transport import acceptor, linger
+from kvorum.node import check
 from kvorum.node.apply.machine import lessor, named, parking
 from kvorum.node.apply.machine.auth import tokens
 from kvorum.node.apply.reads import shared_lists
@@ -76,6 +77,7 @@ LIMITS = {
     "keyspace: common names; authorities": tenant_settings.MAX_IDENTITIES,
     "keyspace: common name or authority": tenant_settings.MAX_IDENTITY_BYTES,
     "keyspace: revoked certificates; revoked names": tenant_settings.MAX_REVOKED,
+    "keyspace: key that a named keyspace writes": check.MAX_TENANT_KEY_BYTES,
     "keyspace: weight": tenant_settings.MAX_WEIGHT,
     "keyspace: users and roles": named.MAX_USERS_BYTES,
     "keyspace: snapshots in flight, per front": snapshots.MAX_PER_KEYSPACE,

@@ -371,6 +371,11 @@ def revoke(member, caller):
     member.send_writes([rpc.LeaseRevokeRequest(ID=LEASE)], caller)
 
 
+@kind(WRITES)
+def cancel_watches(member):
+    member.cancel_watches()
+
+
 USER_CHANGES = {
     "change_password": rpc.AuthUserChangePasswordRequest(name="user"),
     "add_pattern": AddPatternRequest(name="agent-*"),

@@ -25,7 +25,7 @@ from kvorum.node.links.requests import (
     pack_read,
     pack_user,
 )
-from kvorum.node.links.watches import ITEM, WatchDelivery, encode_continue, encode_create
+from kvorum.node.links.watches import ITEM, WatchDelivery, encode_cancel, encode_continue, encode_create
 from kvorum.node.watch.process import Watch
 from kvorum.pb.auth_pb2 import Permission
 from kvorum.pb.identity_pb2 import StoredRole
@@ -98,6 +98,11 @@ class MeasuredMember(ParkingMember):
             self._send_read_frame(Op.STREAM_CREDIT, [STREAM_CREDIT.pack(one, 0) for one in sequences], INTERNAL_USER)
             if not self._run_until_idle(WRITE_BUDGET_S):
                 raise TooLong
+
+    def cancel_watches(self):
+        """All in one frame, as when a proxy's connection has closed."""
+        self._send_to_watch(b"".join(map(encode_cancel, range(1, self.last_handle + 1))))
+        self._run_until_idle(WRITE_BUDGET_S)
 
     def send_watches(self, creates):
         for batch in batched(creates, BATCH_REQUESTS, strict=False):

@@ -121,3 +121,24 @@ def test_key_in_many_watched_ranges_is_delivered_in_items_of_few_recipients(monk
     for watch_id in range(20):
         assert revisions([reply for reply in replies if reply.watch_id == watch_id]) == written
     assert recipients == [8, 8, 4] * 2
+
+
+def test_burst_of_cancels_is_handled_in_slices_and_before_later_requests(monkeypatch):
+    monkeypatch.setattr(registry, "SLICE_CANCELS", 8)
+    world = World()
+    leaving, client = world.fronts[0].open(), world.fronts[0].open()
+    for number in range(20):
+        leaving.create(b"%03d" % number)
+    world.run()
+    leaving.handler.on_cancel(None)
+    client.create(b"k")
+    world.fronts[0].flush()
+    remaining = []
+    for _ in range(3):
+        world.step_watch()
+        remaining.append(world.registry.watchers)
+    assert remaining == [12, 4, 1]
+    world.run()
+    written = world.put(b"k")
+    world.run()
+    assert revisions(client.take()) == [written]
