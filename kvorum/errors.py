@@ -80,6 +80,8 @@ LEARNER_NOT_READY: Final = Status(
 TOO_MANY_LEARNERS: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: too many learner members in cluster")
 CLUSTER_ID_MISMATCH: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: cluster ID mismatch")
 REQUEST_TOO_LARGE: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
+KEY_TOO_LONG: Final = "kvorum: the key is too long"
+"""The beginning of an error that also names the limit."""
 CERTIFICATE_REVOKED: Final = Status(Code.PERMISSION_DENIED, "kvorum: the client certificate is revoked")
 TENANT_AT_MEMBER: Final = Status(Code.PERMISSION_DENIED, "kvorum: a tenant's certificate is valid only at a proxy")
 NOT_A_PROXY: Final = Status(Code.PERMISSION_DENIED, "kvorum: this call requires the credential of a proxy")

@@ -58,7 +58,7 @@ def check_put(request: PutRequest, max_key_bytes: int = sys.maxsize) -> None:
     if not key_bytes:
         raise ApiError(errors.EMPTY_KEY)
     if key_bytes > max_key_bytes:
-        text = f"kvorum: the key has {key_bytes} bytes, and a named keyspace allows {max_key_bytes}"
+        text = f"{errors.KEY_TOO_LONG}: it has {key_bytes} bytes, and a named keyspace allows {max_key_bytes}"
         raise ApiError(Status(Code.INVALID_ARGUMENT, text))
     if request.ignore_value and request.value:
         raise ApiError(errors.VALUE_PROVIDED)

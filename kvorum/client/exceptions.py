@@ -208,7 +208,7 @@ _EARLY_FAILURES: Final = (
     "the password hashing process has exited",
     "cannot start the password hashing process",
     'kvorum: keyspace "',
-    "kvorum: the key has ",
+    errors.KEY_TOO_LONG,
     "kvorum: the route to the keyspace has changed",
     "kvorum: the caller is unknown",
     "the token cannot be checked",

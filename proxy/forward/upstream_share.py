@@ -134,7 +134,7 @@ class UpstreamShare:
     def deliver(self, stream: ClientStream, on_message: Callable[[bytes], None], message: bytes) -> None:
         """Handles a stream's message. Once the keyspace has used its slice, the next ones wait in the stream's window.
 
-        Only for handlers that do not pause the stream themselves.
+        It may resume a stream that the handler has paused, so the handler must expect a further message.
         """
         share, started = self._time, time.monotonic()
         on_message(message)

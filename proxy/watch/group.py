@@ -110,7 +110,7 @@ class Group:
         self._oldest_catch_up: EventBuffer | None = None
         """The history of the catch-up that will extend the buffer furthest."""
         self._waiting: dict[CohortMember, None] = {}
-        """Streams with watches that are parked until then, or that must be checked again."""
+        """Streams with watches that are parked until then."""
         self.buffer = EventBuffer(pool, 0)
         self._is_retained = False
         self._holds = 0
@@ -618,7 +618,7 @@ class Group:
             for stream in list(cohort.members):
                 if stream.credentials != upstream.key.credentials:
                     self.park(cohort, stream, next_revision)
-                    self._waiting[stream] = None
+                    self.hub.resume_later(stream)
             self._drop_if_empty(cohort)
         if self._waiting:
             self.hub.call_soon(self._resume_waiting)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable
 from functools import partial
 from itertools import batched
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.base.tenancy.time_slices import Steps, TimeShare
@@ -93,6 +95,9 @@ class WatchHub:
         self._leader_streams: dict[WatchStream, None] = {}
         self._retiring: list[WatchStream] = []
         self._namespaces: dict[bytes, Namespace] = {}
+        self.survey_shares = defaultdict[Namespace | None, TimeShare](time_share.sibling)
+        """A tenant's events wait during its surveys (`progress.py`), which therefore wait for no other work."""
+        self._resuming: dict[CohortMember, None] = {}
         self._retained: dict[Group, bool] = {}
         """With whether the group has had a create since the last sweep."""
         self._sweep_timer: Timer | None = None
@@ -149,6 +154,16 @@ class WatchHub:
             del self._leader_streams[stream]
             if not self._leader_streams:
                 self._close_session(self.sessions.pop(LEADER_SESSION))
+
+    def resume_later(self, subscriber: CohortMember) -> None:
+        """Resumes its parked watches once, however many groups have parked them by then."""
+        if not self._resuming:
+            self.time_share.defer(self._resume_subscribers)
+        self._resuming[subscriber] = None
+
+    def _resume_subscribers(self) -> None:
+        subscribers, self._resuming = self._resuming, {}
+        self.time_share.run(map(methodcaller("resume"), subscribers))
 
     def enqueue(self, request: QueuedRequest) -> None:
         metadata = request.stream.metadata

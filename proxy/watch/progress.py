@@ -14,7 +14,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvorum.base.tenancy.time_slices import Steps
-from kvorum.base.wire.grpc.calls import Fields
 from kvorum.proxy.watch.cohort import Cohort, CohortPhase
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.upstream_stream import SessionKey
@@ -23,6 +22,9 @@ from kvorum.server.watch.stream import STEP_WATCHES
 if TYPE_CHECKING:
     from kvorum.proxy.watch.hub import WatchHub
     from kvorum.proxy.watch.stream import WatchStream
+
+SURVEY_WATCHES: Final = 2048
+"""A step of a survey visits this many, in about two milliseconds."""
 
 _AHEAD: Final = -1
 """No revision is complete, because one upstream stream has delivered an event beyond another's position."""
@@ -100,7 +102,7 @@ class ProgressWait:
     def __init__(self, hub: WatchHub, stream: WatchStream) -> None:
         self._hub = hub
         self._stream = stream
-        self.credentials: Fields = stream.credentials
+        self.credentials = stream.credentials
         self._state = _State.WAITING
         self._sessions: dict[WatchSession, int] = {}
         """Where it waits, with the revision of each one's first response, or 0."""
@@ -207,19 +209,26 @@ class ProgressWait:
         self._unvisited = deque(self._stream.watches)
         for session in held:
             session.stream.hold_messages()
-        self._hub.time_share.run(self._survey_steps(on_done, held))
+        self._hub.survey_shares[self._stream.namespace].run(self._survey_steps(on_done, held))
 
     def _survey_steps(self, on_done: Callable[[], None], held: Sequence[WatchSession]) -> Steps:
-        watches = self._stream.watches
-        while self._unvisited and self._state is not _State.CLOSED:
-            yield  # first, so that no watch is created between the last visit and the decision
-            id_fields = [self._unvisited.popleft() for _ in range(min(STEP_WATCHES, len(self._unvisited)))]
-            self._survey.add(watches[id_field] for id_field in id_fields if id_field in watches)
-        if self._state is not _State.CLOSED:
-            self._finish_survey(on_done, held)
-        for session in held:
-            session.stream.release_messages()
+        """The last visit and the decision are one step, so that no watch is created between them."""
+        while self._state is not _State.CLOSED:
+            self._visit_next_watches()
+            if not self._unvisited:
+                self._finish_survey(on_done, held)
+                break
             yield
+        for session in held:
+            has_messages = session.stream.has_held_messages
+            session.release_messages()
+            if has_messages:
+                yield
+
+    def _visit_next_watches(self) -> None:
+        watches, unvisited = self._stream.watches, self._unvisited
+        id_fields = [unvisited.popleft() for _ in range(min(SURVEY_WATCHES, len(unvisited)))]
+        self._survey.add([watches[id_field] for id_field in id_fields if id_field in watches])
 
     def _finish_survey(self, on_done: Callable[[], None], held: Sequence[WatchSession]) -> None:
         """A watch that is served by a stream which was not held may have had events since its visit."""

@@ -156,6 +156,7 @@ class RequestQueue:
         elif text == errors.NO_LEADER.message or (code, text) in errors.NOT_ACTIVE:
             for request in [*self._batch, *self._requests]:
                 request.stream.end(code, text)
+            self._checked.update(dict.fromkeys(ranges, Status(code, text)))  # a very large stream closes only later
         elif not is_permanent_error(code, text):
             if not all(request.stream.is_closed for request in self._batch):
                 hub.call_later(self._backoff_s, partial(self._send_check, ranges, revision))

@@ -211,6 +211,11 @@ class WatchSession:
     def remove_waiter(self, waiter: ProgressWaiter) -> None:
         self._waiting.pop(waiter, None)
 
+    def release_messages(self) -> None:
+        self.stream.release_messages()
+        if self.shards is not None:
+            self.shards.on_released()
+
     def _restart_progress_requests(self) -> None:
         self._progress_backoff_s = PROGRESS_BACKOFF.first_s
         self._request_progress()
@@ -315,7 +320,6 @@ class WatchSession:
 
     def _interrupt(self) -> None:
         self._hub.version.reset()
-        self._waiting = {waiter: (deadline, 0) for waiter, (deadline, _) in self._waiting.items()}
         self._is_unanswered = False
         self._pass_over_watches(lambda watch: watch.group.on_interrupted(watch))
 
@@ -348,7 +352,8 @@ class WatchSession:
         if (self.stream.watches or self.key == LEADER_SESSION) and not self.stream.is_open:
             for watch in self.stream.watches:
                 watch.group.begin_auth_round()
-            self.stream.open()
+            self.stream.open()  # it counts its progress requests from 0 again
+            self._waiting = {waiter: (deadline, 0) for waiter, (deadline, _) in self._waiting.items()}
             self._restart_progress_requests()
 
     def reconnect(self) -> None:

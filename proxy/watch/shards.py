@@ -57,7 +57,15 @@ class Shards:
         del self.sessions[session]
         self.on_response(session)
 
+    def on_released(self) -> None:
+        """A shard may no longer hold its messages."""
+        if self._is_wanted and not self._pending:
+            self._call_soon(self._begin_round)
+
     def _begin_round(self) -> None:
+        """It waits while a shard holds its messages, because that one's response would arrive after later events."""
+        if not self._is_wanted or self._pending or any(session.stream.is_held for session in self.sessions):
+            return
         self._is_wanted = False
         waited_on = [session for session in self.sessions if session.has_waiters]
         if waited_on:

@@ -82,7 +82,7 @@ class WatchStream(BaseWatchStream[Cohort | None]):
         self._hub = hub
         hub.subscribers[self] = None
         self.metadata = metadata
-        self.credentials = credentials_of(metadata)
+        self.credentials: Fields = credentials_of(metadata)
         self._tenant = tenant
         if tenant is not None:
             tenant.streams[self] = self._end_for_tenant

@@ -310,6 +310,10 @@ class UpstreamWatchStream(PieceReceiver):
     # Holding messages.
 
     @property
+    def is_held(self) -> bool:
+        return self._message_holds > 0
+
+    @property
     def has_held_messages(self) -> bool:
         return bool(self._held_messages)
 

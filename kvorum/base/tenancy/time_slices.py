@@ -59,6 +59,10 @@ class TimeShare:
         self._is_active = False  # running or scheduled
         self._used_s = self._charged_at = 0.0
 
+    def sibling(self) -> TimeShare:
+        """Returns another share of the same event loop, for work that must not wait behind this one's."""
+        return TimeShare(self._slices, **self._owner)
+
     @property
     def must_wait(self) -> bool:
         """Whether work must go through `run`. Otherwise a short piece may run directly, followed by `charge`."""

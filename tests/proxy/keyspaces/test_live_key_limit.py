@@ -1,10 +1,16 @@
 """A named keyspace limits the length of the keys that it writes. The default keyspace does not, as in etcd."""
 
+import asyncio
+from unittest.mock import AsyncMock
+
 import pytest
 
 from kvorum.base.protocol import methods
+from kvorum.client.aio import AsyncClient
 from kvorum.client.api import DELETE_RANGE, PUT, RANGE, TXN, Method
 from kvorum.client.exceptions import EtcdError
+from kvorum.ctl.subcommands.revert.plan import TxnLimits, Write
+from kvorum.ctl.subcommands.revert.writer import Skip, Writer
 from kvorum.node.check import MAX_TENANT_KEY_BYTES
 from kvorum.pb import rpc_pb2 as rpc
 from kvorum.pb.election_pb2 import CampaignRequest, CampaignResponse
@@ -38,18 +44,21 @@ WRITES = {
 
 
 @pytest.fixture(scope="module")
-def clients():
-    """Those of a tenant and of the default keyspace."""
+def deployment_and_proxy():
     with running_deployment(1, size=1, flags={"bcrypt-cost": "4"}) as deployment:
         deployment.write_file([])
         deployment.run(0, "create", "alpha", "--common-name=alpha", "--quota=64MiB")
-        cluster = deployment.clusters[0]
-        with (
-            deployment.proxy({"serve-keyspaces": "true"}) as proxy,
-            deployment.client(proxy, "alpha") as tenant,
-            cluster.client(cluster.addresses) as root,
-        ):
-            yield tenant, root
+        with deployment.proxy({"serve-keyspaces": "true"}) as proxy:
+            yield deployment, proxy
+
+
+@pytest.fixture(scope="module")
+def clients(deployment_and_proxy):
+    """Those of a tenant and of the default keyspace."""
+    deployment, proxy = deployment_and_proxy
+    cluster = deployment.clusters[0]
+    with deployment.client(proxy, "alpha") as tenant, cluster.client(cluster.addresses) as root:
+        yield tenant, root
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
@@ -58,7 +67,7 @@ def test_only_a_tenants_key_above_the_limit_is_rejected(clients, write):
     too_long = b"k" * (MAX_TENANT_KEY_BYTES + SUFFIX_BYTES)
     tenant.call(*write(b"k" * MAX_TENANT_KEY_BYTES))
     root.call(*write(too_long))
-    with pytest.raises(EtcdError, match=r"the key has \d+ bytes, and a named keyspace allows 16384") as raised:
+    with pytest.raises(EtcdError, match=r"too long: it has \d+ bytes, and a named keyspace allows 16384") as raised:
         tenant.call(*write(too_long))
     assert not raised.value.maybe_applied
 
@@ -68,3 +77,17 @@ def test_reads_and_deletes_may_name_a_longer_key(clients):
     too_long = b"k" * (MAX_TENANT_KEY_BYTES + 1)
     assert tenant.call(RANGE, rpc.RangeRequest(key=too_long)).count == 0
     assert tenant.call(DELETE_RANGE, rpc.DeleteRangeRequest(key=too_long)).deleted == 0
+
+
+def test_revert_skips_only_the_key_that_is_too_long(deployment_and_proxy):
+    deployment, proxy = deployment_and_proxy
+    too_long = Write(b"r" * (MAX_TENANT_KEY_BYTES + 1), b"old", 0, 0)
+    skipped = []
+
+    async def revert():
+        async with AsyncClient([proxy.address], tls=deployment.tls("alpha")) as client:
+            writer = Writer(client, TxnLimits(128, 1 << 20), lambda *skip: skipped.append(skip), AsyncMock())
+            await writer.write([Write(b"r1", b"old", 0, 0), too_long, Write(b"r2", b"old", 0, 0)])
+            return writer.reverted
+
+    assert (asyncio.run(revert()), skipped) == (2, [(too_long, Skip.KEY_TOO_LONG)])

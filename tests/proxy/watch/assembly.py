@@ -39,6 +39,7 @@ def slow_clock() -> Callable[[], float]:
 def set_step_watches(monkeypatch, watches: int) -> None:
     for module in (base_stream, hub, progress, proxy_stream, upstream_stream):
         monkeypatch.setattr(module, "STEP_WATCHES", watches)
+    monkeypatch.setattr(progress, "SURVEY_WATCHES", watches)
 
 
 class Member(World):

@@ -14,6 +14,7 @@ from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch import hub, session, shards
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.progress import Survey
+from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import UpstreamWatch
 from tests.node.watch.assembly import World, create_watch, revisions
 from tests.proxy.watch.assembly import FakeUpstreamStream, ProxyWorld, set_step_watches, slow_clock
@@ -393,3 +394,71 @@ def test_expired_token_ends_a_large_stream_and_spares_the_clients_that_share_its
     world.pass_time(0.5)
     assert (expired.status[0], expired.take()) == (errors.Code.UNAVAILABLE, [])
     assert (sorted(revisions(other.take())), world.hub.watches) == (written, 2)
+
+
+@pytest.mark.parametrize("status", [errors.NO_LEADER, *errors.NOT_ACTIVE], ids=str)
+def test_check_that_ends_a_large_stream_spares_the_others(status):
+    world = proxy_world()
+    client, other = with_watches(world, world.open(metadata={"token": ("a",)})), small_client(world, b"k0")
+    world.upstream.rejections[client.handler.metadata] = status
+    client.create(b"new")
+    world.run()
+    written = world.put(b"k0")
+    world.run()
+    assert (client.status, revisions(other.take()), world.hub.watches) == (status, [written], 1)
+
+
+def test_no_round_of_progress_requests_begins_during_a_survey():
+    world = proxy_world()
+    client, other = with_watches(world, world.open()), small_client(world, b"k0")
+    begin_last_survey(world, client)
+    other.progress()
+    while not client.buffer:
+        assert not any(end.sent for end in world.upstream.streams)
+        world.upstream.step_calls()
+        world.step_soon()
+    world.settle()
+    assert [reply.watch_id for reply in client.take() + other.take()] == [NO_WATCH] * 2
+
+
+def test_survey_does_not_wait_behind_other_long_work():
+    world = proxy_world()
+    client = with_watches(world, world.open())
+    is_busy = True
+    world.hub.time_share.run(None for _ in iter(lambda: is_busy, False))
+    client.progress()
+    for _ in range(2 * WATCHES):
+        world.step_soon()
+        world.upstream.step_calls()
+        for end in world.upstream.streams:
+            respond(world, end)
+    is_busy = False
+    assert [reply.watch_id for reply in client.take()] == [NO_WATCH]
+
+
+def test_lost_member_resumes_each_stream_with_other_credentials_once(monkeypatch):
+    world = proxy_world()
+    with_watches(world, world.open(metadata={"token": ("first",)}))
+    client = with_watches(world, world.open(metadata={"token": ("second",)}))
+    resumed = record_calls_per_iteration(monkeypatch, world, "resume", WatchStream)
+    world.upstream.disconnect()
+    written = world.put(b"k49")
+    for _ in range(3):
+        world.pass_time(0.1)
+    assert (sum(resumed), revisions(client.take())) == (1, [written])
+
+
+def test_progress_request_during_an_outage_needs_one_request_at_the_next_member():
+    world = proxy_world()
+    client = small_client(world, b"k")
+    for _ in range(20):
+        client.progress()
+        world.run()
+    client.take()
+    world.upstream.disconnect()
+    client.progress()
+    world.settle()
+    for _ in range(5):
+        world.pass_time(0.05)
+    assert [reply.watch_id for reply in client.take()] == [NO_WATCH]
+    assert world.upstream.streams[-1].requests <= 4

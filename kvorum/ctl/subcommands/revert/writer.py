@@ -21,6 +21,7 @@ class Skip(Enum):
     LEASE_GONE = "its lease is gone"
     CHANGED = "it changed after it was shown"
     TOO_LARGE = "its value and guard exceed the server's request size limit"
+    KEY_TOO_LONG = "it is longer than a named keyspace allows"
     DENIED = "this user may not write it, or another key of its lease"
 
 
@@ -123,6 +124,8 @@ class Writer:
             if len(writes) > 1:
                 self._limits.max_bytes = sum(write.size_bytes for write in writes) // 2
             return self._isolate(writes, Skip.TOO_LARGE)
+        if error.message.startswith(errors.KEY_TOO_LONG):
+            return self._isolate(writes, Skip.KEY_TOO_LONG)
         if error.message == errors.TOO_MANY_OPS.message and len(writes) > 1:  # another member than the probed one
             self._limits.max_ops = len(writes) // 2
             return [writes]
