@@ -293,9 +293,10 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self._hub.access.on_authorized(self, cohort.group, fields_of(cohort.members[self]), access_round)
             self._resume_cohort(cohort)
             self._repeat_progress_request()
-        elif denial in LOGIN_ERRORS:
+            return
+        if denial in LOGIN_ERRORS:
             self.end(*LOGIN_NEEDED)
-        else:
+        if not self.is_closed:  # after an end, a very large stream keeps its other watches for a few more steps
             self._deny_watches(dict.fromkeys(fields_of(cohort.members[self]), cohort), header, denial)
 
     def revoke(self, cohorts: dict[bytes, Cohort]) -> None:

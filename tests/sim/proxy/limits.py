@@ -15,7 +15,7 @@ from kvorum.node.watch import large, registry
 from kvorum.proxy.forward import pools
 from kvorum.proxy.lease import encoding
 from kvorum.proxy.settings import dialing
-from kvorum.proxy.watch import buffer, hub, oversized, session, stream
+from kvorum.proxy.watch import buffer, hub, oversized, progress, session, stream, upstream_stream
 from kvorum.server.watch import stream as base_stream
 
 _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
@@ -38,7 +38,8 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((hub,), "RETAIN_S", (0.5, 0.5, 15.0)),
     ((hub,), "MAX_SESSION_WATCHES", (1, 3, 2048)),
     ((front_stream,), "MIN_ANNOUNCED_WATCHES", (1,)),
-    ((base_stream, stream), "STEP_WATCHES", (1, 2, 256)),
+    ((base_stream, hub, progress, stream, upstream_stream), "STEP_WATCHES", (1, 2, 256)),
+    ((progress,), "SURVEY_WATCHES", (1, 2048)),
     ((deliveries, shared_streams), "SMALL_BYTES", (1 << 10,)),
     ((shared_streams,), "BUSY_BYTES", (4 << 10, 32 << 10)),
     ((shared_streams,), "LARGE_BYTES", (64 << 10,)),
