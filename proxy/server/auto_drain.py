@@ -8,6 +8,7 @@ next one stops. Gateways learn from their pings to prefer another proxy, and loa
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Collection, Hashable
 from typing import Final
 
@@ -28,6 +29,9 @@ TRIAL_S: Final = 8.0
 backoff of gRPC clients from the previous proxy of a rolling restart."""
 FUTILE_FRACTION: Final = 0.9
 """If this many of the retired clients return, the drain only adds a reconnect."""
+STORM_WINDOW_S: Final = 4.0
+STORM_CONNECTIONS: Final = 40
+"""The other proxies are in a reconnect storm if they have gained more connections than this in that time."""
 
 Clients = Callable[[], Collection[Hashable]]
 """Returns the open connections of clients."""
@@ -54,22 +58,53 @@ async def drain_if_replaceable(
     started_at = now()
     period_s = min(max(1, len(clients())) * CONNECTION_S, signaled_at + max_s - started_at)
     returns = _Returns(clients, period_s, started_at)
+    arrivals = _Arrivals()
     draining = drain(period_s)
     try:
         # Clients that have returned may still be backing off from the other proxy, if that has just restarted.
         while not draining.done() or (clients() and now() < started_at + TRIAL_S):
-            # A proxy that is not ready still counts, so that an election does not end the drain.
-            recent = siblings.workers_since(now() - UNRESPONSIVE_S)
-            if all(worker.has_stopped or worker.problem == DRAINING for worker in recent):
+            if not (others := _serving_workers(siblings, now())):
                 logger.warn("ending the drain early: no other proxy serves")
                 return
+            arrivals.record(others, now())
             if returns.is_futile(now()):
                 logger.info("ending the drain early: the clients return to this proxy")
-                return
+                break
             siblings.poll()
             await asyncio.sleep(POLL_S)
     finally:
         draining.cancel()
+    if clients() and arrivals.is_storm:
+        logger.info("serving until the reconnect storm at another proxy is over")
+    # The clients that remain here may still wait for their handshakes there, and would have no connection at all.
+    while clients() and arrivals.is_storm and now() < signaled_at + max_s:
+        siblings.poll()
+        await asyncio.sleep(POLL_S)
+        if not (others := _serving_workers(siblings, now())):
+            return
+        arrivals.record(others, now())
+
+
+def _serving_workers(siblings: Siblings, now: float) -> list[ServerProcess]:
+    """A proxy that is not ready still counts, so that an election does not end the drain."""
+    recent = siblings.workers_since(now - UNRESPONSIVE_S)
+    return [worker for worker in recent if not worker.has_stopped and worker.problem != DRAINING]
+
+
+class _Arrivals:
+    """The recent growth of the other proxies' connections."""
+
+    def __init__(self) -> None:
+        self._totals: deque[tuple[float, int]] = deque()
+
+    def record(self, workers: list[ServerProcess], now: float) -> None:
+        self._totals.append((now, sum(worker.connections for worker in workers)))
+        while self._totals[0][0] < now - STORM_WINDOW_S:
+            self._totals.popleft()
+
+    @property
+    def is_storm(self) -> bool:
+        return bool(self._totals) and self._totals[-1][1] - self._totals[0][1] > STORM_CONNECTIONS
 
 
 class _Returns:

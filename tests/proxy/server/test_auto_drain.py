@@ -114,6 +114,25 @@ def test_proxy_whose_clients_return_serves_them_for_the_trial_and_then_stops(con
     assert 9 < result.after_s < 10.5
 
 
+def growing(per_s, until_s):
+    """Reports of a proxy that gains connections from the signal on."""
+    return [(at, fields | {"connections": int(per_s * min(max(at, 0), until_s))}) for at, fields in reports(end_s=90)]
+
+
+@pytest.mark.parametrize(
+    ("history", "earliest_s", "latest_s"),
+    [
+        pytest.param(growing(100, 20), 20, 26, id="storm"),
+        pytest.param(growing(100, 3), 9, 10.5, id="short storm"),
+        pytest.param(growing(5, 90), 9, 10.5, id="slow growth"),
+        pytest.param(growing(100, 90), MAX_S - 1, MAX_S + 0.5, id="endless storm"),
+        pytest.param(growing(100, 90)[:35], 15, 20, id="the other proxy fails"),
+    ],
+)
+def test_proxy_whose_clients_return_serves_them_during_a_storm_at_the_other(history, earliest_s, latest_s):
+    assert earliest_s < stop(history, returns=lambda *_: True).after_s < latest_s
+
+
 def test_small_drain_starts_after_gateways_have_noticed_and_ends_with_its_clients():
     result = stop(reports(), connections=4)
     assert result.started_s >= 1.5 and result.after_s < 2.5

@@ -6,6 +6,7 @@ from random import Random
 from typing import Any
 
 from kvorum.base.runtime.memory import shares
+from kvorum.base.tenancy.time_slices import SLICE_S, TimeShare
 from kvorum.base.wire.grpc import client_connection
 from kvorum.base.wire.limits import ConnectionLimits
 from kvorum.node.apply import event_feed
@@ -18,7 +19,13 @@ from kvorum.proxy.settings import dialing
 from kvorum.proxy.watch import buffer, hub, oversized, progress, session, stream, upstream_stream
 from kvorum.server.watch import stream as base_stream
 
-_CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
+
+def _charge_a_whole_slice(share: TimeShare, _started: float) -> None:
+    """Simulated work takes no time, so otherwise nothing would ever happen between its steps."""
+    share._used_s = SLICE_S
+
+
+_CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[Any, ...]], ...] = (
     ((shares,), "events", (128 << 10, 256 << 10, 256 << 10, 1024 << 10)),
     ((shares,), "recent_events", (32 << 10, 256 << 10)),
     ((ConnectionLimits,), "stream_window_bytes", (32 << 10,)),
@@ -40,6 +47,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
     ((front_stream,), "MIN_ANNOUNCED_WATCHES", (1,)),
     ((base_stream, hub, progress, stream, upstream_stream), "STEP_WATCHES", (1, 2, 256)),
     ((progress,), "SURVEY_WATCHES", (1, 2048)),
+    ((TimeShare,), "charge", (TimeShare.charge, _charge_a_whole_slice)),
     ((deliveries, shared_streams), "SMALL_BYTES", (1 << 10,)),
     ((shared_streams,), "BUSY_BYTES", (4 << 10, 32 << 10)),
     ((shared_streams,), "LARGE_BYTES", (64 << 10,)),
@@ -50,7 +58,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[float, ...]], ...] = (
 """The objects that have a constant, its name, and the values to choose from."""
 
 
-def small_limits(random: Random) -> list[tuple[Any, str, float]]:
+def small_limits(random: Random) -> list[tuple[Any, str, Any]]:
     """Each object, the name of its constant, and the value for one run."""
     chosen = [(targets, name, random.choice(values)) for targets, name, values in _CHOICES]
     return [(target, name, value) for targets, name, value in chosen for target in targets]
