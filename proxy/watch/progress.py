@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from enum import Enum, auto
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from kvorum.base.tenancy.time_slices import Steps
@@ -20,47 +21,59 @@ from kvorum.proxy.watch.upstream_stream import SessionKey
 from kvorum.server.watch.stream import STEP_WATCHES
 
 if TYPE_CHECKING:
+    from kvorum.proxy.watch.group import Group
     from kvorum.proxy.watch.hub import WatchHub
     from kvorum.proxy.watch.stream import WatchStream
 
 SURVEY_WATCHES: Final = 2048
-"""A step of a survey visits this many, in about two milliseconds."""
+"""A step of a survey visits this many, in about a millisecond."""
 
 _AHEAD: Final = -1
 """No revision is complete, because one upstream stream has delivered an event beyond another's position."""
 
 
+def _last_sent(groups: list[Group]) -> int:
+    """The highest revision that a subscriber of these groups may have received."""
+    return max(max(map(attrgetter("last_event"), groups)), max(map(attrgetter("last_notified"), groups)))
+
+
 class Survey:
     """The upstream streams and the positions of the watches that were added to it."""
 
-    __slots__ = ("_highest", "_keys", "_lowest", "_sent_at_lowest", "_sent_further", "is_catching_up", "is_live")
+    __slots__ = ("_has_further", "_keys", "_lowest", "_sent_at_lowest", "_sent_further", "is_catching_up", "is_live")
 
-    def __init__(self, cohorts: Iterable[Cohort | None] = ()) -> None:
+    def __init__(self, cohorts: Collection[Cohort | None] = ()) -> None:
         self.is_live = True
         """Whether all of them are live."""
         self.is_catching_up = False
         """Whether any of them gets its events through a catch-up."""
         self._keys: dict[int, SessionKey] = {}  # by identity, because hashing them is slow
         self._lowest = sys.maxsize
-        self._highest = 0
+        self._has_further = False
+        """Whether any group is beyond the lowest position."""
         self._sent_at_lowest = self._sent_further = 0
         """The last revision that a client may have seen from the groups at the lowest position, and from the others."""
-        self.add(cohorts)
+        if cohorts:
+            self.add(cohorts)
 
     def add(self, cohorts: Iterable[Cohort | None]) -> None:
-        for cohort in set(cohorts):
-            if cohort is None or cohort.phase is not CohortPhase.LIVE:
-                self.is_live = False
-                if cohort is None:
-                    continue
-                self.is_catching_up |= cohort.phase is CohortPhase.BEHIND
-            group = cohort.group
-            if group.upstream is not None:
-                self._keys[id(group.upstream.key)] = group.upstream.key
-            self._add_position(group.position, max(group.last_event, group.last_notified))
+        distinct = dict.fromkeys(cohorts)
+        live = CohortPhase.LIVE
+        others = [cohort for cohort in distinct if cohort is None or cohort.phase is not live]
+        self.is_live &= not others
+        self.is_catching_up |= any(cohort is not None and cohort.phase is CohortPhase.BEHIND for cohort in others)
+        groups = [cohort.group for cohort in distinct if cohort is not None]
+        keys = [group.upstream.key for group in groups if group.upstream is not None]
+        self._keys.update(zip(map(id, keys), keys, strict=True))
+        if not groups:
+            return
+        lowest = min(map(attrgetter("position"), groups))
+        self._add_position(lowest, _last_sent([group for group in groups if group.position == lowest]))
+        if further := [group for group in groups if group.position > lowest]:
+            self._add_position(further[0].position, _last_sent(further))
 
     def _add_position(self, position: int, sent: int) -> None:
-        self._highest = max(self._highest, position)
+        self._has_further |= self._lowest not in (position, sys.maxsize)
         if position == self._lowest:
             self._sent_at_lowest = max(self._sent_at_lowest, sent)
         elif position > self._lowest:
@@ -78,10 +91,10 @@ class Survey:
         """The revision that all watches have reached; 0 unless they are live and none starts just after it (WP4). A
         watch may be further ahead only if the client cannot know that, because it would resume from this revision.
         Otherwise the result is `_AHEAD`."""
-        if not self.is_live or not self._highest:
+        if not self.is_live or self._lowest == sys.maxsize:
             return 0
         revision = self._lowest
-        if self._highest > revision and max(min_progress, last_start, self._sent_further) > revision:
+        if self._has_further and max(min_progress, last_start, self._sent_further) > revision:
             return _AHEAD
         return 0 if revision + 1 == last_start else revision
 

@@ -45,7 +45,7 @@ class ProxyRetirement(Retirement):
                 )
         super().__init__([*streams], status, probes, hub.call_later)
         self.credentials = streams[-1].credentials
-        self._sessions = dict.fromkeys(Survey(cohort for _, cohort in cohorts).sessions(hub))
+        self._sessions = dict.fromkeys(Survey([cohort for _, cohort in cohorts]).sessions(hub))
         # A watch that has received all of its history counts as behind until its own session reports progress.
         self._sessions |= {hub.sessions[cohort.upstream.key]: None for _, cohort in cohorts if cohort.upstream}
         if hub.version.has_ordered_progress is False or not any(item.stream.is_open for item in self._sessions):

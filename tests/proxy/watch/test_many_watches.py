@@ -1,7 +1,8 @@
 """Invariant 9: the work for very many watches is divided into steps, and over upstream streams."""
 
-from itertools import pairwise
+from itertools import batched, pairwise, permutations
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from kvorum.node.front.watch import stream as member_stream
 from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch import hub, session, shards
+from kvorum.proxy.watch.cohort import CohortPhase
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.progress import Survey
 from kvorum.proxy.watch.stream import WatchStream
@@ -274,11 +276,13 @@ def test_retention_of_many_groups_ends_in_steps(monkeypatch):
 def test_progress_request_visits_the_watches_in_steps(monkeypatch):
     world = proxy_world()
     client = with_watches(world, world.open())
-    visited = record_calls_per_iteration(monkeypatch, world, "_add_position", Survey)
+    steps = record_calls_per_iteration(monkeypatch, world, "add", Survey)
+    sizes, add = [], Survey.add
+    monkeypatch.setattr(Survey, "add", lambda survey, cohorts: sizes.append(len(cohorts)) or add(survey, cohorts))
     client.progress()
     world.settle()
     assert [reply.watch_id for reply in client.take()] == [NO_WATCH]
-    assert (sum(visited), max(visited)) == (2 * WATCHES, STEP_WATCHES)
+    assert (sum(sizes), max(sizes), max(steps)) == (2 * WATCHES, STEP_WATCHES, 1)
     assert list(client.handler._resume_from.values()) == [world.store.revision + 1] * WATCHES
 
 
@@ -462,3 +466,22 @@ def test_progress_request_during_an_outage_needs_one_request_at_the_next_member(
         world.pass_time(0.05)
     assert [reply.watch_id for reply in client.take()] == [NO_WATCH]
     assert world.upstream.streams[-1].requests <= 4
+
+
+@pytest.mark.parametrize("part_size", [1, 2, 3])
+@pytest.mark.parametrize(
+    ("positions_and_events", "complete"),
+    [
+        ([(5, 5), (5, 9), (5, 0)], 5),
+        ([(5, 5), (7, 4), (9, 5)], 5),
+        ([(5, 5), (7, 6), (9, 5)], -1),
+        ([(5, 0), (7, 7), (7, 0)], -1),
+    ],
+)
+def test_result_of_a_survey_does_not_depend_on_its_order_or_steps(positions_and_events, complete, part_size):
+    for order in permutations(positions_and_events):
+        groups = [Mock(position=position, last_event=event, last_notified=0) for position, event in order]
+        survey = Survey()
+        for part in batched(groups, part_size, strict=False):
+            survey.add([Mock(group=group, phase=CohortPhase.LIVE) for group in part])
+        assert survey.complete_revision(min_progress=0, last_start=0) == complete
