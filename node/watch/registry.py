@@ -193,9 +193,9 @@ class Registry:
             front.positions, front.is_probed = item, False
             self._report_positions()
         else:
+            self._slice_cancels += 1
             watcher = front.watchers.get(item)
             if watcher is not None:  # otherwise the cancel crossed with a COMPACTED item
-                self._slice_cancels += 1
                 self._remove_watcher(watcher)
 
     def _create(self, front: FrontWatches, create: Create) -> None:

@@ -5,7 +5,7 @@ import pytest
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.node.apply import event_feed
 from kvorum.node.links.events import decode_request, encode_marker, encode_revision
-from kvorum.node.links.watches import Create, encode_create
+from kvorum.node.links.watches import Create, encode_cancel, encode_create
 from kvorum.node.watch import catchup, large, registry
 from kvorum.node.watch.large import SLICE_EVENTS
 from kvorum.node.watch.registry import Registry
@@ -142,3 +142,10 @@ def test_burst_of_cancels_is_handled_in_slices_and_before_later_requests(monkeyp
     written = world.put(b"k")
     world.run()
     assert revisions(client.take()) == [written]
+
+
+def test_cancels_of_watches_that_have_ended_count_toward_a_slice():
+    watches = Registry(lambda _request: None, 1000)
+    watches.add_front(1, lambda: True, lambda *_: None)
+    watches.on_watches(1, b"".join(map(encode_cancel, range(1, 3 * registry.SLICE_CANCELS))), 0)
+    assert [watches.run_once(0) for _ in range(3)] == [True, True, False]
