@@ -39,7 +39,7 @@ from kvorum.node.apply.reads.shared_lists import (
     SharedLists,
     body_pieces,
 )
-from kvorum.node.apply.reads.txn import TxnRead
+from kvorum.node.apply.reads.txn import TxnRead, has_many_scans
 from kvorum.node.apply.timing import ApplyTimer, CompletedRead
 from kvorum.node.links.frames import Process
 from kvorum.node.links.references import References, pack_pieces
@@ -247,10 +247,11 @@ class SlicedReads:
         store = request.keyspace.store
         if response := store.read_plain_txn(request.body):
             return response
-        txn = TxnRead(store.mvcc, request.body, store.header())
-        while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= LARGE_REPLY_BYTES:
-            if (reply := txn.step(SLICE_ROWS)) is not None:
-                return reply
+        if not has_many_scans(request.body):
+            txn = TxnRead(store.mvcc, request.body, store.header())
+            while txn.rows <= SLICE_ROWS and txn.scanned_bytes <= LARGE_REPLY_BYTES:
+                if (reply := txn.step(SLICE_ROWS)) is not None:
+                    return reply
         self._queue_long_read(request, lambda: TxnRead(store.mvcc, request.body, store.header()))
         return None
 

@@ -19,8 +19,17 @@ from kvorum.node.apply.mvcc.steps import Steps, Work, advance
 from kvorum.node.apply.mvcc.txn import check_txn_revision, response_op
 from kvorum.pb.rpc_pb2 import RequestOp, TxnRequest
 
+MAX_TRIED_SCANS: Final = 32
+
 MAX_PAST_OPENS: Final = 2
 """Of a branch's ranges at past revisions, this many are opened with the transaction. Each may take a slice."""
+
+
+def has_many_scans(body: bytes) -> bool:
+    """Whether a transaction has so many range compares that it must not be tried at once. Opening them takes
+    milliseconds, and a try that is then deferred opens them again in the same step."""
+    compares = TxnRequest.FromString(body).compare
+    return len(compares) > MAX_TRIED_SCANS and sum(bool(item.range_end) for item in compares) > MAX_TRIED_SCANS
 
 
 class TxnRead(SlicedRead):

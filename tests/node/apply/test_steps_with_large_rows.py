@@ -2,6 +2,7 @@
 
 from contextlib import closing
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from kvorum.node.apply.mvcc.ranges import RangeRead
 from kvorum.node.apply.mvcc.sliced_read import SlicedRead
 from kvorum.node.apply.mvcc.steps import Work
 from kvorum.node.apply.mvcc.txn import WriteTxn, run_delete_range, run_txn
+from kvorum.node.apply.reads import txn as read_txn
 from kvorum.node.apply.reads.sliced import SLICE_ROWS
 from kvorum.node.check import MAX_TENANT_KEY_BYTES
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
@@ -130,3 +132,14 @@ def test_step_of_a_delete_passes_few_long_keys(tmp_path):
         deleting = run_delete_range(WriteTxn(mvcc), DeleteRangeRequest(key=b"\0", range_end=b"\0"))
         remaining = [len(mvcc.current.index), *(len(mvcc.current.index) for _ in deleting), 0]
     assert max(before - after for before, after in pairwise(remaining)) * MAX_TENANT_KEY_BYTES <= 300 << 10
+
+
+def test_many_range_compares_are_opened_once(tmp_path, monkeypatch):
+    member = MeasuredMember(tmp_path)
+    actions.keys(member, count=1000, value_bytes=8, leased=False, shape=(128,))
+    open_compares = Mock(wraps=read_txn.open_compares)
+    monkeypatch.setattr(read_txn, "open_compares", open_compares)
+    member.outcomes.clear()
+    actions.txn_of_compares(member, "root", count=128, span="ten", target="VALUE")
+    assert (open_compares.call_count, member.outcomes) == (1, {"": 1})
+    member.close()
