@@ -286,8 +286,11 @@ class Registry:
         if self._future and self._future.keys()[0] <= revision:
             self._activate_future(revision)
         self._ring.append((revision, changes), size_bytes, has_prev)
-        may_be_large = len(changes) > 1 or self._groups.watchers > SLICE_RANGES
-        if may_be_large and ((len(changes) > 1 and size_bytes > SLICE_BYTES) or self._groups.is_large(changes)):
+        if len(changes) > 1:
+            is_large = size_bytes > SLICE_BYTES or self._groups.is_large(changes)
+        else:
+            is_large = self._groups.watchers > SLICE_RANGES and self._groups.is_large(changes)
+        if is_large:
             self._release_large()
             self._large = LargeRevision(revision, changes, has_prev=has_prev)
             self._large_delivery = self._deliver_large(self._large)

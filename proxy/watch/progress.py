@@ -34,7 +34,9 @@ _AHEAD: Final = -1
 
 def _last_sent(groups: list[Group]) -> int:
     """The highest revision that a subscriber of these groups may have received."""
-    return max(max(map(attrgetter("last_event"), groups)), max(map(attrgetter("last_notified"), groups)))
+    last_event = max([group.last_event for group in groups])
+    last_notified = max([group.last_notified for group in groups])
+    return max(last_event, last_notified)
 
 
 class Survey:
