@@ -400,7 +400,7 @@ def test_expired_token_ends_a_large_stream_and_spares_the_clients_that_share_its
     assert (sorted(revisions(other.take())), world.hub.watches) == (written, 2)
 
 
-@pytest.mark.parametrize("status", [errors.NO_LEADER, *errors.NOT_ACTIVE], ids=str)
+@pytest.mark.parametrize("status", [errors.NO_LEADER, *sorted(errors.NOT_ACTIVE)], ids=str)
 def test_check_that_ends_a_large_stream_spares_the_others(status):
     world = proxy_world()
     client, other = with_watches(world, world.open(metadata={"token": ("a",)})), small_client(world, b"k0")
