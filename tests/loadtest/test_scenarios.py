@@ -149,6 +149,7 @@ def test_unreachable_cluster_makes_locust_exit_1(tmp_path: Path) -> None:
 
 
 @pytest.mark.full
+@pytest.mark.timed  # the users must keep their pace, or the run reports an error
 def test_scenario_starts_and_stops_from_locust_web_ui() -> None:
     """The page's form starts the run, with its own options, and its button stops it."""
     with contextlib.ExitStack() as stack:
