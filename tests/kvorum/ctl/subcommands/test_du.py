@@ -96,11 +96,11 @@ def test_user_gets_only_the_ranges_that_it_may_read(server):
 def test_keyspace_is_counted_separately_over_several_pages(server):
     create_keyspace(server, "alpha")
     with server.client(keyspace="alpha", timeout=DEADLINE_S) as alpha:
-        for number in range(3):
-            alpha.put(f"{number}" * 200_000 + "/", "")
-        assert [row[0] for row in rows(server, "--keyspace=alpha").values()] == [3, 1, 1, 1]
+        for number in range(20):
+            alpha.put(f"{number:02}" * 8000 + "/", "")
+        assert [row[0] for row in rows(server, "--keyspace=alpha").values()] == [20, *[1] * 20]
         page = alpha.call(USAGE, UsageRequest(key=b"\0", range_end=b"\0", depth=1, separator=b"/"))
-        assert (page.keyspace, page.lineage, len(page.prefixes)) == ("alpha", 1, 2)
+        assert (page.keyspace, page.lineage, len(page.prefixes)) == ("alpha", 1, 17)
         for fields in ({}, {"key": b"k", "depth": 65}, {"key": b"k", "separator": b"/" * 17}):
             with pytest.raises(InvalidRequest):
                 alpha.call(USAGE, UsageRequest(**fields))
