@@ -86,7 +86,7 @@ async def drain_if_replaceable(
 
 
 def _serving_workers(siblings: Siblings, now: float) -> list[ServerProcess]:
-    """A proxy that is not ready still counts, so that an election does not end the drain."""
+    """The other workers that serve. One that is not ready counts, so that an election does not end a drain."""
     recent = siblings.workers_since(now - UNRESPONSIVE_S)
     return [worker for worker in recent if not worker.has_stopped and worker.problem != DRAINING]
 

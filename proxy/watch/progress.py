@@ -161,7 +161,8 @@ class ProgressWait:
     # Responses.
 
     def on_progress(self, session: WatchSession, revision: int, header: bytes) -> None:
-        """While keys are written, each upstream stream responds with another revision. Any of them is recent enough."""
+        """Records a response, and surveys the watches if that is due. While keys are written, each upstream stream
+        responds with another revision. Any of them is recent enough."""
         self._sessions[session] = self._sessions[session] or revision
         if self._state is _State.WAITING and (not self._is_large or self._is_survey_due(session)):
             self._run_survey(partial(self._report, session, header), held=list(self._sessions))
@@ -227,7 +228,8 @@ class ProgressWait:
         self._hub.survey_shares[self._stream.namespace].run(self._survey_steps(on_done, held))
 
     def _survey_steps(self, on_done: Callable[[], None], held: Sequence[WatchSession]) -> Steps:
-        """The last visit and the decision are one step, so that no watch is created between them."""
+        """Visits all watches, decides, and releases the held streams. The last visit and the decision are one step,
+        so that no watch is created between them."""
         while self._state is not _State.CLOSED:
             self._visit_next_watches()
             if not self._unvisited:
@@ -246,7 +248,7 @@ class ProgressWait:
         self._survey.add([watches[id_field] for id_field in id_fields if id_field in watches])
 
     def _finish_survey(self, on_done: Callable[[], None], held: Sequence[WatchSession]) -> None:
-        """A watch that is served by a stream which was not held may have had events since its visit."""
+        """Acts on a complete survey. A watch whose stream was not held may have had events since its visit."""
         self._survey.is_live &= set(held).issuperset(self._survey.sessions(self._hub))
         on_done()
         is_outdated = self._state is _State.OUTDATED
@@ -260,5 +262,5 @@ class ProgressWait:
             self._unvisited.append(id_field)
 
     def on_parked(self) -> None:
-        """The watch may have been visited already."""
+        """Keeps the running survey from reporting progress, because it may have visited the parked watch already."""
         self._survey.is_live = False

@@ -218,7 +218,7 @@ class RequestQueue:
             del hub.queues[self._metadata]
 
     def _is_outdated(self, request: QueuedRequest) -> bool:
-        """After a change of the endpoint, the groups' rounds change only in steps."""
+        """Whether its check must be repeated. After a change of the endpoint, the groups' rounds follow in steps."""
         if request.group is None:
             return False
         return request.group.auth_round != request.auth_round or self._endpoint_changes != self._hub.endpoint_changes

@@ -519,7 +519,8 @@ class Deliveries:
     def schedule_tick(self, stream: WatchStream) -> None:
         """Schedules `stream.on_tick()` at the next multiple of the interval since the stream opened."""
         interval_s, now_s = stream.interval_s, self.now()
-        due_s = stream.opened_s + ((now_s - stream.opened_s) // interval_s + 1) * interval_s
+        intervals = (now_s - stream.opened_s) // interval_s + 1
+        due_s = stream.opened_s + intervals * interval_s
         if due_s <= now_s:  # by rounding, exactly at a tick
             due_s += interval_s
         self._tick_number += 1
