@@ -3,8 +3,8 @@
 include Makefile
 
 # Each release raises both: CI then runs the next part of the full tier (tests/parts.py), with new seeds.
-PART ?= 8
-SEED ?= 43
+PART ?= 9
+SEED ?= 44
 
 PARTS = 9
 IN_PART = part(number=$(PART))

@@ -148,15 +148,12 @@ class Lane:
         position: int = self._buckets.keys()[0]
         return position
 
-    def take_below(self, position: int) -> list[Watcher]:
-        positions = list(self._buckets.irange(maximum=position - 1))
-        return [watcher for lower in positions for watcher in self.take_at(lower)]
+    def below(self, position: int) -> list[Watcher]:
+        positions = self._buckets.irange(maximum=position - 1)
+        return [watcher for lower in positions for watcher in self._buckets[lower].members]
 
-    def take_bulky(self) -> list[Watcher]:
-        members = [watcher for key_range in self.bulky for watcher in self._index.get(key_range) or ()]
-        for watcher in members:
-            self.remove(watcher)
-        return members
+    def bulky_watchers(self) -> list[Watcher]:
+        return [watcher for key_range in self.bulky for watcher in self._index.get(key_range) or ()]
 
     def deliver(
         self, start: int, end: int, revisions: list[RevisionChanges], current: int, compacted: int
@@ -268,12 +265,6 @@ class Lane:
     def at(self, position: int) -> list[Watcher]:
         bucket = self._buckets.get(position)
         return [] if bucket is None else list(bucket.members)
-
-    def take_at(self, position: int) -> list[Watcher]:
-        members = self.at(position)
-        for watcher in members:
-            self.remove(watcher)
-        return members
 
 
 def _decrement(counts: Counter[FrontWatches], front: FrontWatches) -> None:

@@ -50,10 +50,9 @@ class Groups:
         if not group.members:
             self._drop(group)
 
-    def matching(self, keys: tuple[bytes, ...]) -> list[Group]:
-        ranges = {id(in_range): in_range for key in keys for in_range in self._index.match(key)}
-        self.matches += len(keys)
-        return [group for in_range in ranges.values() for group in in_range.values()]
+    def matching(self, key: bytes, limit: int) -> list[Group]:
+        """The groups whose ranges hold the key. If they are more than `limit`, some may be missing."""
+        return [group for in_range in self._index.match(key, limit) for group in in_range.values()]
 
     def dissolve(self, groups: list[Group], complete_to: int) -> list[Watcher]:
         """Notifies their fronts and returns their watchers, which have all events up to `complete_to`."""

@@ -8,7 +8,8 @@ pausing that keyspace alone, which the sender treats like a lack of credit (inva
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -22,6 +23,8 @@ from kvorum.node.watch.registry import Registry
 
 SWEEP_INTERVAL_S: Final = 5.0
 """Idle registries run this often, to unsubscribe from events. Unused ones are then dropped."""
+
+_CLOSED: Final = object()
 
 
 class _FrontLink:
@@ -75,6 +78,7 @@ class KeyspaceRegistries:
         self._fronts = {front: _FrontLink(front, links) for front in fronts}
         self.registries: dict[int, Registry] = {}
         self._due: dict[int, None] = {}
+        self._closing: deque[Iterator[None]] = deque()  # the remaining slices of dropped registries
         self.last_served: Collection[int] = ()
         """The keyspaces of the last `run_once`."""
         self._backlogs: dict[int, int] = {}  # bytes received since the registry last had no backlog
@@ -137,13 +141,15 @@ class KeyspaceRegistries:
                     self._send_request(keyspace_id, RESUME)
                 if is_sweep and registry.is_unused:
                     self._drop(keyspace_id)
+        if self._closing and next(self._closing[0], _CLOSED) is _CLOSED:
+            self._closing.popleft()
         for link in links:
             if link.parts:
                 link.flush()
         if self._requests:
             self._links.send_control(Process.APPLY, Kind.WATCH_REQUEST, b"".join(self._requests))
             self._requests.clear()
-        return bool(self._due)
+        return bool(self._due or self._closing)
 
     def _registry(self, keyspace_id: int) -> Registry:
         if keyspace_id not in self.registries:
@@ -160,7 +166,7 @@ class KeyspaceRegistries:
         if not registry.is_unused:
             for link in self._fronts.values():
                 link.scopes = {number: one for number, one in link.scopes.items() if one.keyspace_id != keyspace_id}
-        registry.close()
+        self._closing.append(registry.close())
         self._backlogs.pop(keyspace_id, None)
         self._resize_rings()
 

@@ -11,14 +11,16 @@ undelivered revision, by which `_assign_phase` files it:
 
 A live registration falls behind only if its own events are in a gap, or cannot wait for its front's credit.
 
-A large revision takes several loop iterations. Meanwhile later events wait, and registrations can be cancelled but do
-not move. Other events are processed for one slice per iteration, so that the registries of keyspaces alternate.
+A large revision takes several loop iterations, and so does a move of very many registrations. During such *sliced
+work*, later events wait, and registrations can be cancelled, but nothing else moves them. Other events are processed
+for one slice per iteration, so that the registries of keyspaces alternate.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import batched
 from typing import Final
 
@@ -74,6 +76,9 @@ MARKER_REQUESTS: Final = 1024
 SLICE_CANCELS: Final = 512
 """The cancels that one iteration handles. Removing a range from the index takes up to 20 us."""
 
+SLICE_MOVES: Final = 256
+"""The watchers that change their phase in one iteration. Each may leave one index and enter another."""
+
 LINGER_S: Final = 10.0
 """Events and previous values are still requested for this long after their last watcher is cancelled."""
 
@@ -111,7 +116,8 @@ class Registry:
         self._awaiting_marker: list[tuple[FrontWatches, Watcher | None]] = []
         self._requests: deque[tuple[FrontWatches, Iterator[_Request]]] = deque()  # frames that wait for the next slice
         self._slice_cancels = 0
-        self._large_delivery: Steps | None = None  # the delivery of a large revision
+        self._slice_moves = 0
+        self._sliced_work: Steps | None = None
         self._items: deque[Iterator[DecodedItem]] = deque()  # frames that wait behind it, or for the next slice
         self._slice_ends_at = SLICE_EVENTS  # compared with `events` and the groups' matches
         self._parts: list[Change] = []  # of the next revision
@@ -130,20 +136,26 @@ class Registry:
         self._fronts[number] = FrontWatches(number, Outbox(has_credit, send))
 
     def remove_front(self, number: int) -> None:
+        """Cancels its watchers, in slices like any cancels. Until then their events are discarded."""
         front = self._fronts.pop(number)
+        front.outbox = Outbox(lambda: True, lambda _items, _size_bytes: None)
         self._requests = deque(frame for frame in self._requests if frame[0] is not front)
-        for watcher in list(front.watchers.values()):
-            self._remove_watcher(watcher)
+        self._requests.append((front, iter(list(front.watchers))))
+        self._process_requests()
 
     def resize(self, ring_bytes: int) -> None:
         self._ring.limit_bytes = ring_bytes
         self._ring.evict()
 
-    def close(self) -> None:
-        """Breaks all reference cycles."""
+    def close(self) -> Iterator[None]:
+        """Breaks all reference cycles. Yields between slices of its watchers."""
+        self._sliced_work = None
         for number in list(self._fronts):
             self.remove_front(number)
-        self._large_delivery = None
+        while self._requests:
+            yield
+            self._slice_cancels = 0
+            self._process_requests()
 
     @property
     def is_unused(self) -> bool:
@@ -208,6 +220,13 @@ class Registry:
         self._awaiting_request.append((front, watcher))
 
     def _remove_watcher(self, watcher: Watcher) -> None:
+        self._leave_phase(watcher)
+        watcher.phase = Phase.CANCELLED
+        del watcher.front.watchers[watcher.handle]
+        self.watchers -= 1
+        self._prev_kv_watchers -= watcher.wants_prev
+
+    def _leave_phase(self, watcher: Watcher) -> None:
         match watcher.phase:
             case Phase.LIVE:
                 self._groups.leave(watcher)
@@ -232,10 +251,30 @@ class Registry:
                 pass  # it still gets its response
             case Phase.CANCELLED:
                 raise AssertionError("a registration ended twice")
-        watcher.phase = Phase.CANCELLED
-        del watcher.front.watchers[watcher.handle]
-        self.watchers -= 1
-        self._prev_kv_watchers -= watcher.wants_prev
+
+    # sliced work
+
+    def _begin(self, work: Steps) -> None:
+        """Runs the first slice. Any others follow in `run_once`."""
+        if next(work, None) is not None:
+            self._sliced_work = work
+
+    def _for_each(self, watchers: list[Watcher], action: Callable[[Watcher], None]) -> Steps:
+        """Applies the action to those that are not cancelled by their turn. Few take no further iteration."""
+        for watcher in watchers:
+            while self._slice_moves >= SLICE_MOVES:
+                yield True
+            if watcher.is_active:
+                self._slice_moves += 1
+                action(watcher)
+
+    def _move_each(self, watchers: list[Watcher]) -> Steps:
+        """Files the watchers again by their positions."""
+        return self._for_each(watchers, self._move)
+
+    def _move(self, watcher: Watcher) -> None:
+        self._leave_phase(watcher)
+        self._assign_phase(watcher)
 
     # events from apply
 
@@ -245,26 +284,26 @@ class Registry:
 
     def _process_items(self) -> None:
         groups = self._groups
-        while self._items and self._large_delivery is None and self.events + groups.matches < self._slice_ends_at:
+        while self._items and self._sliced_work is None and self.events + groups.matches < self._slice_ends_at:
             for item in self._items[0]:
                 if type(item) is Revision:
                     self._on_revision(item)
                 elif type(item) is Part:
                     self._on_part(item)
                 elif type(item) is Marker:
-                    self._on_marker(item)
+                    self._begin(self._on_marker(item))
                 elif type(item) is History:
-                    self._on_history(item)
+                    self._begin(self._on_history(item))
                 elif type(item) is OversizedRevision:
-                    self._on_oversized(item)
+                    self._begin(self._on_oversized(item))
                 elif type(item) is Probe:
                     self._on_probe(item)
                 elif type(item) is Losses:
                     self._on_losses(item)
                 else:
                     assert type(item) is Gap
-                    self._on_gap(item)
-                if self._large_delivery is not None or self.events + groups.matches >= self._slice_ends_at:
+                    self._begin(self._on_gap(item))
+                if self._sliced_work is not None or self.events + groups.matches >= self._slice_ends_at:
                     return
             self._items.popleft()
 
@@ -279,12 +318,15 @@ class Registry:
     def _on_revision(self, item: Revision) -> None:
         revision, has_prev, changes, size_bytes = item
         assert revision == self.revision + 1, f"the events of revision {self.revision + 1} did not come"
+        if self._future and self._future.keys()[0] <= revision:
+            self._begin(self._activate_future(revision))
+            if self._sliced_work is not None:
+                self._items.appendleft(iter([item]))  # it is handled after the last slice
+                return
         if self._parts:
             self._parts += changes
             changes, size_bytes = self._parts, size_bytes + self._parts_bytes
             self._parts, self._parts_bytes = [], 0
-        if self._future and self._future.keys()[0] <= revision:
-            self._activate_future(revision)
         self._ring.append((revision, changes), size_bytes, has_prev)
         if len(changes) > 1:
             is_large = size_bytes > SLICE_BYTES or self._groups.is_large(changes)
@@ -293,7 +335,7 @@ class Registry:
         if is_large:
             self._release_large()
             self._large = LargeRevision(revision, changes, has_prev=has_prev)
-            self._large_delivery = self._deliver_large(self._large)
+            self._sliced_work = self._deliver_large(self._large)
             return
         if blocked := self._groups.deliver(revision, changes, self._ring.limit_bytes // 4):
             self._mark_stalled(self._groups.dissolve(blocked, self.revision))
@@ -309,25 +351,25 @@ class Registry:
         self.revision = large.revision
         self.events += len(large)
 
-    def _on_oversized(self, item: OversizedRevision) -> None:
+    def _on_oversized(self, item: OversizedRevision) -> Steps:
         """Hands the watchers that may have events in the revision back to their fronts. The others pass it."""
         revision, _, request_id = item
         if request_id:
             assert request_id == self._history_request
             self._history_request = 0
-            watchers = list(self._requesting_lane.at(revision))
+            yield from self._hand_back(item, self._requesting_lane.at(revision))
+            yield from self._catch_up(self._requesting_lane, revision, revision, [])
+            yield from self._move_each(list(self._queued))
         else:
             assert revision == self.revision + 1, f"the events of revision {self.revision + 1} did not come"
-            self._activate_future(revision)
-            watchers = [watcher for group in self._all_groups() for watcher in group.members]
-        steps = self._hand_back(item, watchers)
-        if next(steps, None) is not None:
-            self._large_delivery = steps
+            yield from self._activate_future(revision)
+            yield from self._hand_back(item, [watcher for group in self._all_groups() for watcher in group.members])
+            yield from self._skip_to(revision)  # the ring cannot serve it, so those that are behind use history
 
     def _hand_back(self, item: OversizedRevision, watchers: list[Watcher]) -> Steps:
         """Yields only between slices, so that few watchers take no further iteration."""
-        revision, keys, request_id = item
-        for number, part in enumerate(batched(watchers, SLICE_EVENTS, strict=False)):
+        revision, keys, _ = item
+        for number, part in enumerate(batched(watchers, SLICE_MOVES, strict=False)):
             if number:
                 yield True
             handles: dict[FrontWatches, list[int]] = {}
@@ -337,22 +379,15 @@ class Registry:
                     self._remove_watcher(watcher)
             for front, of_front in handles.items():
                 front.outbox.push(encode_oversized(revision, self.revision, of_front))
-        if request_id:
-            self._catch_up(self._requesting_lane, revision, revision, [])
-            self._assign_queued()
-        else:  # the ring cannot serve it, so those that are behind continue from history
-            self._skip_to(revision)
 
     def _release_large(self) -> None:
         if self._large is not None:
             self._released.append(self._large)
             self._large = None
 
-    def _activate_future(self, revision: int) -> None:
-        future = self._future
-        while future and future.keys()[0] <= revision:
-            for watcher in future.popitem(0)[1]:
-                self._assign_phase(watcher)
+    def _activate_future(self, revision: int) -> Steps:
+        starts = self._future.irange(maximum=revision)
+        return self._move_each([watcher for start in starts for watcher in self._future[start]])
 
     def _all_groups(self) -> list[Group]:
         return [group for front in self._fronts.values() for group in front.groups.values()]
@@ -375,34 +410,51 @@ class Registry:
             needed, reading, unconfirmed = zip(*reports, strict=True)
             self._send_request(Positions(min(needed), min(filter(None, reading), default=0), max(unconfirmed)).encode())
 
-    def _on_gap(self, gap: Gap) -> None:
+    def _on_gap(self, gap: Gap) -> Steps:
         assert gap.start == self.revision, f"a gap begins at {gap.start}, this is {self.revision}"
         self._parts, self._parts_bytes = [], 0
-        self._activate_future(gap.start + 1)
-        unsynced = self._groups.dissolve(self._groups.matching(gap.keys) if gap.keys else self._all_groups(), gap.start)
-        self._skip_to(gap.end)
-        for watcher in unsynced:
-            self._assign_phase(watcher)
+        yield from self._activate_future(gap.start + 1)
+        unsynced: list[Watcher] = []
+        for groups in self._affected_groups(gap):
+            watchers = self._groups.dissolve(groups, gap.start)
+            self._mark_stalled(watchers)
+            unsynced += watchers
+            self._slice_moves += max(1, len(groups))
+            while self._slice_moves >= SLICE_MOVES:
+                yield True
+        yield from self._skip_to(gap.end)
+        yield from self._move_each(unsynced)
 
-    def _skip_to(self, revision: int) -> None:
+    def _affected_groups(self, gap: Gap) -> Iterator[list[Group]]:
+        """Yields them in slices. Dissolve each before the next, which is then searched among the remaining groups."""
+        if not gap.keys:
+            for part in batched(self._all_groups(), SLICE_MOVES, strict=False):
+                yield [group for group in part if group.is_active]
+        for key in gap.keys:
+            has_more = True
+            while has_more:
+                groups = self._groups.matching(key, SLICE_MOVES)
+                has_more = len(groups) > SLICE_MOVES
+                yield groups
+
+    def _skip_to(self, revision: int) -> Steps:
         """Resumes the stream after `revision`. Live watchers must have no events up to there."""
         self._ring.reset(revision)
         self.revision = revision
-        for watcher in self._ring_lane.take_below(revision + 1):
-            self._assign_phase(watcher)
-        self._activate_future(revision)
+        yield from self._move_each(self._ring_lane.below(revision + 1))
+        yield from self._activate_future(revision)
 
-    def _on_marker(self, marker: Marker) -> None:
+    def _on_marker(self, marker: Marker) -> Steps:
         assert marker.request_id == self._marker_request
         self._marker_request = 0
+        awaiting, self._awaiting_marker = self._awaiting_marker, []
         self.compacted = marker.compacted
         if marker.revision != self.revision:
             assert marker.revision > self.revision and not self._groups.watchers, "events were lost before a marker"
-            self._skip_to(marker.revision)
+            yield from self._skip_to(marker.revision)
         # A proxy's watch that skips its start revision has now reached it, and must not withhold progress.
         if any(watcher.flags & RESUMED for watcher in self._future.get(self.revision + 1, ())):
-            self._activate_future(self.revision + 1)
-        awaiting, self._awaiting_marker = self._awaiting_marker, []
+            yield from self._activate_future(self.revision + 1)
         for front, watcher in awaiting:
             front.outbox.push(encode_completed(1, self.revision, marker.auth_enabled, marker.access_version))
             if watcher is None or watcher.phase is Phase.CANCELLED:
@@ -415,71 +467,60 @@ class Registry:
             self._assign_phase(watcher)
 
     def _cancel_compacted(self, watcher: Watcher) -> None:
-        self._cancel(watcher, encode_compacted(watcher.handle, self.compacted))
-
-    def _cancel(self, watcher: Watcher, item: bytes) -> None:
-        watcher.front.outbox.push(item)
-        watcher.phase = Phase.PENDING  # no longer in any container
+        watcher.front.outbox.push(encode_compacted(watcher.handle, self.compacted))
         self._remove_watcher(watcher)
 
-    def _on_history(self, history: History) -> None:
+    def _cancel_failed(self, error: str, watcher: Watcher) -> None:
+        watcher.front.outbox.push(encode_failed(watcher.handle, error))
+        self._remove_watcher(watcher)
+
+    def _on_history(self, history: History) -> Steps:
         assert history.request_id == self._history_request
         self._history_request = 0
         parts, self._history_parts = self._history_parts, {}
         self.compacted = max(self.compacted, history.compacted)
         lane = self._requesting_lane
         if history.is_compacted:
-            for watcher in lane.take_below(history.end):
-                self._cancel_compacted(watcher)
+            yield from self._for_each(lane.below(history.end), self._cancel_compacted)
         elif history.error:
-            for watcher in lane.take_at(history.start):
-                self._cancel(watcher, encode_failed(watcher.handle, history.error))
+            yield from self._for_each(lane.at(history.start), partial(self._cancel_failed, history.error))
         elif lane:
             assert history.end <= self.revision, "history is ahead of the events"
             if history.encoded is not None:
                 self._mark_stalled(lane.deliver_encoded(history.start, history.end, history.encoded, self.revision))
-                self._reassign_caught_up(lane, history.end)
+                yield from self._reassign_caught_up(lane, history.end)
             else:
                 revisions = [(revision, parts.get(revision, changes)) for revision, changes in history.revisions]
-                self._catch_up(lane, history.start, history.end, revisions)
-        if self._large_delivery is None:
-            self._assign_queued()
+                yield from self._catch_up(lane, history.start, history.end, revisions)
+        yield from self._move_each(list(self._queued))
 
-    def _assign_queued(self) -> None:
-        if not self._history_request:
-            queued, self._queued = self._queued, {}
-            for watcher in queued:
-                self._assign_phase(watcher)
-
-    def _catch_up(self, lane: Lane, start: int, end: int, revisions: list[RevisionChanges]) -> None:
+    def _catch_up(self, lane: Lane, start: int, end: int, revisions: list[RevisionChanges]) -> Steps:
         """Serves a lane from the revisions of [start, end], up to and including the first large one."""
         served, blocked = lane.deliver(start, end, revisions, self.revision, self.compacted)
         self._mark_stalled(blocked)
         following = next((item for item in revisions if item[0] == served + 1), None) if served < end else None
         if following is not None and lane.is_large(following[1]):
-            self._large_delivery = self._catch_up_large(lane, LargeRevision(*following, has_prev=True))
+            yield True
+            yield from self._catch_up_large(lane, LargeRevision(*following, has_prev=True))
         else:
-            self._reassign_caught_up(lane, served)
+            yield from self._reassign_caught_up(lane, served)
 
     def _catch_up_large(self, lane: Lane, large: LargeRevision) -> Steps:
         self.pending_events = len(large)
         yield from lane.deliver_large(large, self.revision, self.compacted)
         if large is not self._large:
             self._released.append(large)
-        self._reassign_caught_up(lane, large.revision)
-        self._assign_queued()
+        yield from self._reassign_caught_up(lane, large.revision)
 
-    def _reassign_caught_up(self, lane: Lane, served: int) -> None:
+    def _reassign_caught_up(self, lane: Lane, served: int) -> Steps:
         if lane is self._history_lane and lane.bulky:
             if len(self._bulky) > MAX_BULKY_RANGES:
                 self._bulky.clear()
             self._bulky.update(map(hash, lane.bulky))
-            for watcher in lane.take_bulky():
-                self._assign_phase(watcher)
+            yield from self._move_each(lane.bulky_watchers())
         lane.bulky.clear()
         if served >= (self.revision if lane is self._ring_lane else self._ring.first - 1):
-            for watcher in lane.take_at(served + 1):
-                self._assign_phase(watcher)
+            yield from self._move_each(lane.at(served + 1))
 
     def _mark_stalled(self, blocked: Iterable[Watcher]) -> None:
         for watcher in blocked:
@@ -514,26 +555,27 @@ class Registry:
         self._slice_cancels = 0
         if self._items:
             self._process_items()
-        if self._large_delivery is not None:
-            can_continue = self._step_large_delivery(self._large_delivery, now_s)
-        if self._large_delivery is None:
+        if self._sliced_work is not None:
+            can_continue = self._continue_sliced_work(self._sliced_work, now_s)
+        if self._sliced_work is None:
             self._serve_lanes(now_s)
         self._request_marker(now_s)
         for front in self._fronts.values():
             front.outbox.flush()
         self._slice_ends_at = self.events + self._groups.matches + SLICE_EVENTS
+        self._slice_moves = 0
         if self._released and not self._released[0].release():
             self._released.popleft()
-        if self._large_delivery is not None:
+        if self._sliced_work is not None:
             return can_continue or bool(self._requests)
         return bool(self._ring_lane.is_ready or self._items or self._released or self._requests)
 
-    def _step_large_delivery(self, work: Steps, now_s: float) -> bool:
-        """Runs a slice of a large revision; False while it waits for credit."""
+    def _continue_sliced_work(self, work: Steps, now_s: float) -> bool:
+        """Runs the next slice. Returns False while a large revision waits for credit."""
         self._large_until_s = now_s + LARGE_LINGER_S
         can_continue = next(work, None)
         if can_continue is None:
-            self._large_delivery = None
+            self._sliced_work = None
             self.pending_events = 0
             self._slice_ends_at = self.events + self._groups.matches + SLICE_EVENTS
             self._process_items()
@@ -544,29 +586,28 @@ class Registry:
             self._release_large()
         for front in self._fronts.values():
             if front.stalled and front.outbox.has_capacity():
-                stalled, front.stalled = front.stalled, {}
-                for watcher in stalled:
-                    self._assign_phase(watcher)
+                self._begin(self._move_each(list(front.stalled)))
+                if self._sliced_work is not None:
+                    return
         if self._ring_lane.is_ready:
-            self._ring_step()
+            self._begin(self._ring_step())
         # The lanes alternate, so a quiet range never advances at the pace of a busy one.
         other = self._history_lane if self._requesting_lane is self._bulk_lane else self._bulk_lane
         lane = other if other.is_ready else self._requesting_lane
-        if lane.is_ready and not self._history_request and self._large_delivery is None:
+        if lane.is_ready and not self._history_request and self._sliced_work is None:
             self._request_history(lane)
 
-    def _ring_step(self) -> None:
+    def _ring_step(self) -> Steps:
         """Serves one slice of the ring; watchers that reach its end become live."""
         lane = self._ring_lane
         ring = self._ring
         if lane.lowest_revision() < ring.first:
-            for watcher in lane.take_below(ring.first):
-                self._assign_phase(watcher)
-            if not lane:
+            yield from self._move_each(lane.below(ring.first))
+            if not lane or lane.lowest_revision() < ring.first:  # a resize can evict more between slices
                 return
         start = lane.next_revision()
         revisions = ring.slice(start, MAX_REVISIONS, SLICE_BYTES)
-        self._catch_up(lane, start, revisions[-1][0], revisions)
+        yield from self._catch_up(lane, start, revisions[-1][0], revisions)
 
     def _request_history(self, lane: Lane) -> None:
         self._requesting_lane = lane
@@ -577,7 +618,7 @@ class Registry:
             and (large.revision > self.compacted or any(item.flags & RESUMED for item in lane.at(large.revision)))
             and (large.has_prev or not lane.prev_kv_watchers)
         ):
-            self._large_delivery = self._catch_up_large(lane, large)
+            self._sliced_work = self._catch_up_large(lane, large)
             return
         self._history_request = self._next_request_id
         self._next_request_id += 1

@@ -269,6 +269,7 @@ class SharedList:
             self._is_popular
             and not self._is_closed
             and hub.version.has_ordered_progress
+            and hub.stop_status is None
             and result.retained_bytes <= self._pool.free_bytes
             and (request.key < request.range_end or request.range_end == FROM_KEY)
         ):

@@ -207,9 +207,7 @@ class Routes:
         keyspace.error = error
         if backend is not None and keyspace.transport is not None:
             backend.lists.stop()
-            if may_resume:
-                backend.hub.retire_all(ROUTE_CHANGED, has_moved=True)
-            backend.hub.stop(ROUTE_CHANGED)
+            backend.hub.stop(ROUTE_CHANGED, has_moved=may_resume)
             backend.keep_alives.stop(ROUTE_CHANGED)
             keyspace.transport.disconnect()
             self._retain_counters(backend.hub.metrics())

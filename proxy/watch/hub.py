@@ -25,7 +25,7 @@ from kvorum.proxy.watch.access import AccessReview
 from kvorum.proxy.watch.fan_out import BurstDetector
 from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.requests import QueuedRequest, RequestQueue
-from kvorum.proxy.watch.retirement import ProxyRetirement
+from kvorum.proxy.watch.retirement import retire
 from kvorum.proxy.watch.session import LEADER_SESSION, WatchSession
 from kvorum.proxy.watch.shards import Shards
 from kvorum.proxy.watch.spec import Spec
@@ -85,6 +85,8 @@ class WatchHub:
         self.progress_revision = 0
         """The highest revision that an upstream stream has reported since there was no upstream watch."""
         self.endpoint_changes = 0
+        self.stop_status: Status | None = None
+        """Set while `stop` removes the watches. No stream to a member is open then, and none of a client opens."""
         self.groups: dict[Spec, Group] = {}
         self.sessions: dict[SessionKey, WatchSession] = {}
         self._shards: dict[SessionKey, Shards] = {}
@@ -134,6 +136,9 @@ class WatchHub:
     # Subscribers.
 
     def open_stream(self, resolve: Callable[[Peer, Head], Caller], wire: Any, head: Head) -> WatchStream | None:
+        if self.stop_status is not None:
+            wire.end(*self.stop_status)
+            return None
         try:
             caller = resolve(wire.peer, head)
         except ApiError as error:
@@ -190,26 +195,51 @@ class WatchHub:
 
     def _retire_batch(self, status: Status) -> None:
         streams, self._retiring = self._retiring, []
-        ProxyRetirement(self, streams, status)
+        self._retire(streams, status)
 
-    def retire_all(self, status: Status, *, has_moved: bool = False) -> None:
-        """Closes the clients' streams shortly. After a move, their watches cannot advance, and are removed at once."""
-        if streams := [item for item in self.subscribers if isinstance(item, WatchStream)]:
-            retirement = ProxyRetirement(self, streams, status)
-            if has_moved:
-                retirement.close_streams()
+    def retire_all(self, status: Status) -> None:
+        """Closes the clients' streams shortly."""
+        self._retire(self._client_streams(), status)
 
-    def stop(self, status: Status) -> None:
-        """Closes all subscribers. Later ones get new groups and sessions."""
-        for subscriber in list(self.subscribers):
-            if isinstance(subscriber, WatchStream):
-                subscriber.end_at_once(*status)
-            else:
-                subscriber.end(*status)
-        for group in list(self.groups.values()):
-            self.drop(group)
+    def _retire(self, streams: list[WatchStream], status: Status) -> None:
+        """Retires large streams apart from the others, which get no events from their removal until their end."""
+        small = [stream for stream in streams if len(stream.watches) <= STEP_WATCHES]
+        large = [stream for stream in streams if len(stream.watches) > STEP_WATCHES]
+        for part in filter(None, (small, large)):
+            share = self.time_share.sibling()
+            share.run(retire(self, part, status, share))
+
+    def _client_streams(self) -> list[WatchStream]:
+        return [subscriber for subscriber in self.subscribers if isinstance(subscriber, WatchStream)]
+
+    def stop(self, status: Status, *, has_moved: bool = False) -> None:
+        """Closes all subscribers, in steps. Later ones get new groups and sessions.
+
+        No event arrives after this call. After a move of the keyspace, the clients get their watches' progress."""
+        if self.stop_status is not None:
+            return
+        self.stop_status = status
+        for session in self.sessions.values():
+            session.stream.close()
+        for observer in [subscriber for subscriber in self.subscribers if not isinstance(subscriber, WatchStream)]:
+            observer.end(*status)
+        share = self.time_share.sibling()
+        share.run(self._stop_steps(status, share, has_moved=has_moved))
+
+    def _stop_steps(self, status: Status, share: TimeShare, *, has_moved: bool) -> Steps:
+        """The streams end last, so that their clients do not reconnect while they would be rejected."""
+        if has_moved and self._client_streams():
+            yield from retire(self, self._client_streams(), status, share)
+        streams = self._client_streams()
+        for stream in streams:
+            yield from stream.detach()
+        yield from _for_each(list(self.groups.values()), self.drop)
         for session in list(self.sessions.values()):
             self.close_if_unused(session)
+        self.stop_status = None
+        for stream in streams:
+            stream.wire.end(*status)
+            yield
 
     def reconnect(self) -> None:
         """Moves the upstream streams to the new active endpoint."""

@@ -195,6 +195,9 @@ class RequestQueue:
     def _respond_to_batch(self) -> None:
         hub = self._hub
         pending = [request for request in self._batch if not request.stream.is_closed]
+        if pending and hub.stop_status is not None:  # their streams are about to close
+            hub.call_later(RETRY_BACKOFF.first_s, self._respond_to_batch)
+            return
         if pending and not hub.header:
             self._fetch_header()
             return

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
+from itertools import batched
 from math import inf
 from typing import TYPE_CHECKING, Final
 
 from kvorum import errors
 from kvorum.base.protocol.methods import TXN, WATCH
+from kvorum.base.tenancy.time_slices import Steps, TimeShare
 from kvorum.base.upstream.interfaces import Transport
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import Fields
@@ -15,10 +18,13 @@ from kvorum.pb.relay_pb2 import WatchExtension
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchRequest, WatchResponse
 from kvorum.proxy.callers.checks import permission_check_txn
 from kvorum.proxy.forward.calls import StreamCallbacks
-from kvorum.proxy.watch.progress import Survey
+from kvorum.proxy.watch.cohort import Cohort
+from kvorum.proxy.watch.group import Group
+from kvorum.proxy.watch.progress import SURVEY_WATCHES, Survey
 from kvorum.proxy.watch.session import WatchSession
 from kvorum.proxy.watch.spec import Spec, create_message
 from kvorum.proxy.watch.stream import WatchStream
+from kvorum.proxy.watch.upstream_stream import SessionKey
 from kvorum.server.watch.options import NODELETE, NOPUT
 from kvorum.server.watch.retirement import STEP_TIMEOUT_S, OnProbed, Probe, Retirement
 
@@ -28,28 +34,58 @@ if TYPE_CHECKING:
 MAX_PROBED_CALLERS: Final = 3
 
 
+def retire(hub: WatchHub, streams: list[WatchStream], status: errors.Status, share: TimeShare) -> Steps:
+    """Finds the upstream streams of all watches, and requests their progress. If none can respond, these steps also
+    remove the watches. All later steps run in `share`."""
+    survey = Survey()
+    groups: dict[Fields, Group] = {}
+    catch_ups: dict[SessionKey, None] = {}
+    for part in batched(_cohorts_of(streams), SURVEY_WATCHES, strict=False):
+        survey.add([cohort for _, cohort in part])
+        groups |= {stream.credentials: cohort.group for stream, cohort in part}
+        # A watch that has received all of its history counts as behind until its own session reports progress.
+        catch_ups |= {cohort.upstream.key: None for _, cohort in part if cohort.upstream}
+        yield
+    sessions = [*survey.sessions(hub), *(hub.sessions[key] for key in catch_ups if key in hub.sessions)]
+    retirement = ProxyRetirement(hub, streams, status, _probes(hub.upstream, groups), share)
+    if hub.version.has_ordered_progress is False or not any(session.stream.is_open for session in sessions):
+        yield from retirement.detach_streams()
+    else:
+        retirement.await_progress(sessions)
+
+
+def _cohorts_of(streams: list[WatchStream]) -> Iterator[tuple[WatchStream, Cohort]]:
+    """Looks each watch up only at its turn, because it may move or end between steps."""
+    for stream in streams:
+        for id_field in list(stream.watches):
+            if (cohort := stream.watches.get(id_field)) is not None:
+                yield stream, cohort
+
+
+def _probes(upstream: Transport, groups: dict[Fields, Group]) -> list[Probe]:
+    """`groups` has one that each caller may read, by the caller's credentials."""
+    probes: list[Probe] = []
+    for credentials, group in list(groups.items())[-MAX_PROBED_CALLERS:]:
+        probes.append(partial(_probe_by_read, upstream, credentials, group.spec))
+        if group.upstream is not None and group.upstream.watch_grant:
+            probes.append(partial(_probe_by_watch, upstream, credentials, group.spec, group.upstream.watch_grant))
+    return probes
+
+
 class ProxyRetirement(Retirement):
     """It is a `ProgressWaiter`, because the position of a quiet group is up to `REFRESH_S` old."""
 
     expects_progress = False
 
-    def __init__(self, hub: WatchHub, streams: list[WatchStream], status: errors.Status) -> None:
-        cohorts = [(item, cohort) for item in streams for cohort in filter(None, item.watches.values())]
-        groups = {item.credentials: cohort.group for item, cohort in cohorts}
-        probes: list[Probe] = []
-        for credentials, group in list(groups.items())[-MAX_PROBED_CALLERS:]:
-            probes.append(partial(_probe_by_read, hub.upstream, credentials, group.spec))
-            if group.upstream is not None and group.upstream.watch_grant:
-                probes.append(
-                    partial(_probe_by_watch, hub.upstream, credentials, group.spec, group.upstream.watch_grant)
-                )
-        super().__init__([*streams], status, probes, hub.call_later)
+    def __init__(
+        self, hub: WatchHub, streams: list[WatchStream], status: errors.Status, probes: list[Probe], share: TimeShare
+    ) -> None:
+        super().__init__([*streams], status, probes, hub.call_later, share.run)
         self.credentials = streams[-1].credentials
-        self._sessions = dict.fromkeys(Survey([cohort for _, cohort in cohorts]).sessions(hub))
-        # A watch that has received all of its history counts as behind until its own session reports progress.
-        self._sessions |= {hub.sessions[cohort.upstream.key]: None for _, cohort in cohorts if cohort.upstream}
-        if hub.version.has_ordered_progress is False or not any(item.stream.is_open for item in self._sessions):
-            self.close_streams()
+        self._sessions: dict[WatchSession, None] = {}
+
+    def await_progress(self, sessions: list[WatchSession]) -> None:
+        self._sessions = dict.fromkeys(sessions)
         for session in list(self._sessions):
             session.await_progress(self)
 

@@ -346,7 +346,7 @@ class WatchSession:
 
     @property
     def _is_reopening_later(self) -> bool:
-        return self._reopenings > 0 or "reopen" in self._timers
+        return self._reopenings > 0 or "reopen" in self._timers or self._hub.stop_status is not None
 
     def _reopen(self) -> None:
         if (self.stream.watches or self.key == LEADER_SESSION) and not self.stream.is_open:

@@ -116,12 +116,6 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self.on_cancel(None)
             self.wire.end(code, text)
 
-    def end_at_once(self, code: int, text: str) -> None:
-        """Also removes all watches before it returns, because their groups are about to be dropped."""
-        self.end(code, text)
-        if not self.is_closed:
-            self._close()
-
     def on_retire(self, status: Status) -> bool:
         if not self.is_retiring:
             self.is_retiring = True
@@ -435,6 +429,8 @@ class WatchStream(BaseWatchStream[Cohort | None]):
 
     def send_progress(self, revision: int, header: bytes) -> None:
         """It is sent even if the stream is full: its requests are then not read, which bounds these responses (WP9)."""
+        if self.is_detached:
+            return
         self.min_progress = max(self.min_progress, revision)
         id_fields, self._resume_from = self._resume_from, {}
         if len(id_fields) <= STEP_WATCHES:
@@ -473,16 +469,17 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     def _may_send_events(self) -> bool:
         return bool(self._watch_count or self._delayed or self._relay)
 
-    def _caught_up_watches(self) -> Iterator[tuple[bytes, int, int, bytes]]:
+    def _caught_up_watches(self, id_fields: Iterable[bytes]) -> Iterator[tuple[bytes, int, int, bytes]]:
         response = WatchResponse.FromString(self._hub.terms.with_latest_term(self._hub.header))
-        for cohort in dict.fromkeys(filter(None, self.watches.values())):
+        for id_field in id_fields:
+            if (cohort := self.watches[id_field]) is None:
+                continue
             group = cohort.group
-            if cohort.phase is CohortPhase.LIVE or cohort.next_revision == group.position + 1:
+            is_caught_up = cohort.phase is CohortPhase.LIVE or cohort.next_revision == group.position + 1
+            start = group.progress_watches.get(self, {}).get(id_field, 0)
+            if is_caught_up and start <= group.position:  # WP4
                 response.header.revision = group.position
-                header, starts = response.SerializeToString(), group.progress_watches.get(self, {})
-                for id_field in fields_of(cohort.members[self]):
-                    if starts.get(id_field, 0) <= group.position:  # WP4
-                        yield id_field, group.last_event, group.position, header
+                yield id_field, group.last_event, group.position, response.SerializeToString()
 
     def _leave_tenant(self) -> None:
         """Detaches the stream from its tenant, and drops its delayed requests.

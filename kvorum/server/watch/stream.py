@@ -6,7 +6,8 @@ Members and proxies subclass it, because their sources of events differ.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterable, Iterator
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -53,6 +54,9 @@ class BaseWatchStream[W](ABC):
     _is_half_closed = False
     _held_requests = 0
     is_retiring = False
+    final_progress: deque[tuple[int, bytes]] | None = None
+    """From the start of `detach` on: the removed watches' progress notifications, each with the revision at which the
+    client would resume without it, or 0 if it has requested them."""
 
     def __init__(self, wire: ReplyStream, waiters: Waiters | None) -> None:
         self.wire = wire
@@ -69,7 +73,7 @@ class BaseWatchStream[W](ABC):
         self._reading = True
 
     def on_message(self, message: bytes, *, has_waited: bool = False) -> None:
-        if self.is_closed:
+        if self.is_closed or self.is_detached:
             return
         try:
             request = WatchRequest.FromString(message)
@@ -93,7 +97,9 @@ class BaseWatchStream[W](ABC):
 
     def _end_if_finished(self) -> None:
         """jetcd leaves the end of each stream to the server, and would use up its memory."""
-        if self._is_half_closed and not (self._pending or self._held_requests or self._may_send_events()):
+        if not self._is_half_closed or self.is_detached:
+            return
+        if not (self._pending or self._held_requests or self._may_send_events()):
             self.end(errors.Code.OK, "")
 
     @abstractmethod
@@ -190,24 +196,39 @@ class BaseWatchStream[W](ABC):
             self.wire.resume_reading()
 
     @abstractmethod
-    def _caught_up_watches(self) -> Iterator[tuple[bytes, int, int, bytes]]:
+    def _caught_up_watches(self, id_fields: Iterable[bytes]) -> Iterator[tuple[bytes, int, int, bytes]]:
         """For each: its ID field, its range's last event, and the revision that it has reached, also as a header."""
 
-    def detach(self) -> list[tuple[int, bytes]]:
-        """Removes the watches, but leaves the wire open. Returns their progress notifications, each with the revision
-        at which the client would resume without it, or 0 if it has requested them.
+    @property
+    def is_detached(self) -> bool:
+        """Whether `detach` has begun. The stream must then report no progress of its own, because the client would
+        apply that to the removed watches too, and skip their events."""
+        return self.final_progress is not None
 
-        There is none at the revision of an event: Go clients before 3.5.8 would resume there, and get the event again.
-        """
-        progress = []
-        for id_field, last_event, revision, header in self._caught_up_watches():
+    def detach(self) -> Steps:
+        """Removes the watches in steps, but leaves the wire open. Later requests are ignored."""
+        if self.final_progress is None:
+            self.final_progress = deque()
+        self._drop_waiting_creates()
+        while len(self.watches) > STEP_WATCHES:
+            id_fields = list(islice(self.watches, STEP_WATCHES))
+            self.final_progress.extend(self._progress_of(id_fields))
+            for id_field in id_fields:
+                self._discard_watch(id_field)
+            yield
+        if not self.is_closed:
+            self.final_progress.extend(self._progress_of(self.watches))
+            self._close()
+        yield
+
+    def _progress_of(self, id_fields: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
+        """There is none at the revision of an event: Go clients before 3.5.8 would resume there, and get it again."""
+        for id_field, last_event, revision, header in self._caught_up_watches(id_fields):
             start = self._resume_from.get(id_field, 0)
             if 0 < start < last_event:
                 start = last_event + 1
             if start <= revision and last_event < revision:
-                progress.append((start, header + id_field))
-        self._close()
-        return progress
+                yield start, header + id_field
 
     def end(self, code: int, text: str) -> None:
         if not self.is_closed:

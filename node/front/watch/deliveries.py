@@ -195,13 +195,15 @@ class Deliveries:
 
     def flush(self) -> None:
         self._flush_armed = False
-        if self._items:
+        if self._is_closed:  # a request would make the watch process open the scope again
+            self._items.clear()
+        elif self._items:
             payload = b"".join(self._items)
             self._items.clear()
             self._send(payload)
 
     def close(self) -> None:
-        """Drops the pending requests and timers, after all streams were closed."""
+        """Drops the pending requests and timers. Streams with very many watches may still be closing."""
         self._is_closed = True
         self._parts.clear()
         self._items.clear()

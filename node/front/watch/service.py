@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 from kvorum import errors
+from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
@@ -53,7 +56,7 @@ class WatchService:
         for stream in streams:
             stream.is_retiring = True
         if streams:
-            retirement = Retirement([*streams], status, [self._read_compacted], call_later)
+            retirement = Retirement([*streams], status, [self._read_compacted], call_later, self._run)
             self.deliveries.request_marker(lambda _subject, _revision: retirement.close_streams(), None)
 
     def _read_compacted(self, _revision: int, done: OnProbed) -> None:
@@ -64,5 +67,24 @@ class WatchService:
         self.deliveries.member.calls.read(call, Op.DESCRIBE, DESCRIBE_IMMEDIATELY, user=INTERNAL_USER)
 
     def close_all(self, status: Status = errors.STOPPED) -> None:
-        for stream in [item for item in self.deliveries.streams if not item.is_retiring]:
-            stream.end(Code(status.code), status.message)
+        """Closes the locks' streams at once, and the clients' in steps, because they may have very many watches."""
+        streams = [item for item in self.deliveries.streams if not item.is_retiring]
+        for stream in streams:
+            if stream.wire.peer is NO_PEER:
+                stream.end(Code(status.code), status.message)
+        self._run(_end_in_steps(streams, status))
+
+    def _run(self, steps: Steps) -> None:
+        """Runs them in the keyspace's share of time, or all at once on a member without tenants."""
+        share = self.deliveries.member.time_share
+        if share is None:
+            deque(steps, maxlen=0)
+        else:
+            share.run(steps)
+
+
+def _end_in_steps(streams: list[WatchStream], status: Status) -> Steps:
+    for stream in streams:
+        if not stream.is_closed:
+            yield from stream.detach()
+            stream.wire.end(Code(status.code), status.message)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -402,7 +402,7 @@ class WatchStream(StreamRegistrations):
 
     def _send_progress(self, revision: int, replies: int) -> None:
         """Responds to progress requests. A full stream's requests are not read, which bounds these responses."""
-        if replies and self.watches and self._is_synced(revision):
+        if replies and self.watches and self._is_synced(revision) and not self.is_detached:
             self._resume_from = dict.fromkeys(self._resume_from, revision + 1)
             for _ in range(replies):
                 self.wire.send(self._deliveries.header(revision) + watch_id_field(NO_WATCH))
@@ -517,9 +517,10 @@ class WatchStream(StreamRegistrations):
         elif self._resume_from:
             registration.last_event = first_revision(reply)
 
-    def _caught_up_watches(self) -> Iterator[tuple[bytes, int, int, bytes]]:
+    def _caught_up_watches(self, id_fields: Iterable[bytes]) -> Iterator[tuple[bytes, int, int, bytes]]:
         header = self._deliveries.header(revision := self._deliveries.delivered_revision)
-        for watch in self.watches.values():
+        for id_field in id_fields:
+            watch = self.watches[id_field]
             registration = watch.registration
             is_live = registration is not None and registration.state is WatchState.LIVE
             if registration is not None and is_live and revision >= max(watch.start, registration.last_event):

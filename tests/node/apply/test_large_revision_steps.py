@@ -96,10 +96,10 @@ def test_watchers_of_an_oversized_revision_are_handed_back_in_steps(tmp_path, mo
         actions.keys(member, count=KEYS, value_bytes=1100, leased=False, shape=(128,))
         actions.watches(member, count=100, ranges="keys", prev_kv=True)
         monkeypatch.setattr(shares, "events", SHARES["is oversized"])
-        monkeypatch.setattr(registry, "SLICE_EVENTS", STEP_ROWS)
+        monkeypatch.setattr(registry, "SLICE_MOVES", STEP_ROWS)
         handed_back, remaining = [], []
         record_sizes(monkeypatch, registry, "encode_oversized", handed_back, lambda *arguments: len(arguments[-1]))
-        record_sizes(monkeypatch, registry.Registry, "_step_large_delivery", remaining, lambda it, *_: it.watchers)
+        record_sizes(monkeypatch, registry.Registry, "_continue_sliced_work", remaining, lambda it, *_: it.watchers)
         actions.delete(member, span="all", prev_kv=False, caller="root")
     assert handed_back == [STEP_ROWS] * 5
     assert remaining == [80, 60, 40, 20]

@@ -41,6 +41,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(outbox, "FRAME_BYTES", 200)
     monkeypatch.setattr(registry, "SLICE_BYTES", 2000)
     monkeypatch.setattr(registry, "MAX_REVISIONS", 4)
+    monkeypatch.setattr(registry, "SLICE_MOVES", 2)
     monkeypatch.setattr(catchup, "MAX_REVISIONS", 4)
     monkeypatch.setattr(catchup, "MAX_HITS", 20)
     monkeypatch.setattr(catchup, "PACED_BYTES", 100)
@@ -123,6 +124,7 @@ def test_long_random_schedules_match_watch_oracle(
     monkeypatch.setattr(large, "SLICE_EVENTS", slice_events)
     monkeypatch.setattr("kvorum.node.watch.registry.SLICE_EVENTS", slice_events)
     monkeypatch.setattr("kvorum.node.watch.registry.MARKER_REQUESTS", slice_events)
+    monkeypatch.setattr("kvorum.node.watch.registry.SLICE_MOVES", slice_events)
     monkeypatch.setattr("kvorum.node.apply.event_feed.PART_EVENTS", slice_events)
     for number in range(seed, seed + rounds(25)):
         random = Random(number)

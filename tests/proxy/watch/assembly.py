@@ -17,9 +17,10 @@ from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import ResponseHeader, StatusResponse, TxnRequest, TxnResponse, WatchRequest
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.tenants.tenant import Tenant
-from kvorum.proxy.watch import hub, progress, upstream_stream
+from kvorum.proxy.watch import hub, progress, retirement, upstream_stream
 from kvorum.proxy.watch import stream as proxy_stream
 from kvorum.proxy.watch.hub import WatchHub
+from kvorum.server.watch import retirement as base_retirement
 from kvorum.server.watch import stream as base_stream
 from kvorum.server.watch.stream import rejection_text
 from tests.fakes import Head, pool_on
@@ -37,9 +38,10 @@ def slow_clock() -> Callable[[], float]:
 
 
 def set_step_watches(monkeypatch, watches: int) -> None:
-    for module in (base_stream, hub, progress, proxy_stream, upstream_stream):
+    for module in (base_retirement, base_stream, hub, progress, proxy_stream, upstream_stream):
         monkeypatch.setattr(module, "STEP_WATCHES", watches)
-    monkeypatch.setattr(progress, "SURVEY_WATCHES", watches)
+    for module in (progress, retirement):
+        monkeypatch.setattr(module, "SURVEY_WATCHES", watches)
 
 
 class Member(World):

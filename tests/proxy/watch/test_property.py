@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from kvorum import errors
 from kvorum.base.protocol import watch_replies
 from kvorum.proxy.watch import batch, buffer, requests, session, upstream_stream
 from tests.node.watch.assembly import World
@@ -27,6 +28,7 @@ OPERATIONS = [
     *("create", "create", "create_alike", "create_alike", "cancel", "progress", "progress", "read", "read", "leave"),
     *("soon", "soon", "calls", "calls", "requests", "requests", "member", "member", "replies", "replies"),
     *("time", "time", "run", "run", "lose", "down", "up", "up", "switch", "stall", "go"),
+    *("retire", "stop"),
 ]
 
 # A stream's high-water mark, and the buffer limits per group and in total: ample, or always reached.
@@ -63,6 +65,7 @@ class Script:
         self.world.pools.events.max_bytes = total_buffer_bytes
         self.mark_bytes = mark_bytes
         self.tokens = cycle("abacd")
+        self.retired = []
         self.streams = [self.open(), self.open(), self.open()]
 
     def open(self) -> StreamOracle:
@@ -80,6 +83,14 @@ class Script:
                     assert stream.client.handler is not None
                     stream.client.handler.on_cancel(None)
                     self.streams[a % 3] = self.open()
+            case "retire":
+                if c < 8:
+                    stream.client.handler.on_retire(errors.STOPPED)
+                    self.retired.append(stream.client)
+                    self.streams[a % 3] = self.open()
+            case "stop":
+                if c < 4:
+                    self.stop(has_moved=c % 2 == 0)
             case "soon":
                 world.step_soon()
             case "calls":
@@ -118,6 +129,14 @@ class Script:
             case _:
                 play(world, stream, name, a, b, c)
 
+    def stop(self, *, has_moved: bool) -> None:
+        self.world.hub.stop(errors.STOPPED, has_moved=has_moved)
+        while self.world.hub.stop_status is not None:
+            self.world.upstream.step_calls()
+            assert self.world.step_soon()
+        self.retired += [stream.client for stream in self.streams]
+        self.streams = [self.open(), self.open(), self.open()]
+
     def finish(self) -> None:
         world = self.world
         world.upstream.up = True
@@ -127,6 +146,7 @@ class Script:
             assert stream.client.handler is not None
             stream.client.handler.on_cancel(None)
         world.pass_time(3.0)
+        assert all(client.status == errors.STOPPED for client in self.retired)
         hub = world.hub
         assert (world.pools.events.size_bytes, hub.watches, hub.upstream_watches) == (0, 0, 0)
         assert not (hub.groups or hub.sessions or hub.queues or hub.subscribers)

@@ -1,5 +1,6 @@
 """The ends of watch streams, at members and proxies: after a half-close, and when the server plans them."""
 
+from collections import deque
 from contextlib import ExitStack, closing
 from unittest.mock import Mock
 
@@ -242,10 +243,11 @@ def test_WP19_time_spent_removing_watches_does_not_count_as_the_members_delay():
 
     def detach():
         clock.now += 5 * STEP_TIMEOUT_S
-        return [(7, b"progress")]
+        yield
 
-    stream = Mock(is_closed=False, detach=detach, wire=Mock(send=sent.append))
-    Retirement([stream], errors.STOPPED, [lambda _start, done: probes.append(done)], clock.call_later).close_streams()
+    stream = Mock(is_closed=False, detach=detach, final_progress=deque([(7, b"progress")]), wire=Mock(send=sent.append))
+    probe = Mock(side_effect=lambda _start, done: probes.append(done))
+    Retirement([stream], errors.STOPPED, [probe], clock.call_later, list).close_streams()
     clock.advance(STEP_TIMEOUT_S / 2)
     probes[0]((3, 3))
     assert not sent
