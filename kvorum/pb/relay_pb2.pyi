@@ -76,7 +76,7 @@ class EncodedEvents(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping[str, object]]] = ..., watch_id: _Optional[int] = ..., fragment: _Optional[bool] = ..., events: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class WatchExtension(_message.Message):
-    __slots__ = ("grant", "skips_start", "awaited_revision", "may_evict", "evicted_at", "access_version", "user", "losses", "identity")
+    __slots__ = ("grant", "skips_start", "awaited_revision", "may_evict", "evicted_at", "access_version", "user", "losses", "identity", "is_final")
     GRANT_FIELD_NUMBER: _ClassVar[int]
     SKIPS_START_FIELD_NUMBER: _ClassVar[int]
     AWAITED_REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -86,6 +86,7 @@ class WatchExtension(_message.Message):
     USER_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    IS_FINAL_FIELD_NUMBER: _ClassVar[int]
     grant: bytes
     skips_start: bool
     awaited_revision: int
@@ -95,7 +96,8 @@ class WatchExtension(_message.Message):
     user: bytes
     losses: bytes
     identity: bytes
-    def __init__(self, grant: _Optional[bytes] = ..., skips_start: _Optional[bool] = ..., awaited_revision: _Optional[int] = ..., may_evict: _Optional[bool] = ..., evicted_at: _Optional[int] = ..., access_version: _Optional[int] = ..., user: _Optional[bytes] = ..., losses: _Optional[bytes] = ..., identity: _Optional[bytes] = ...) -> None: ...
+    is_final: bool
+    def __init__(self, grant: _Optional[bytes] = ..., skips_start: _Optional[bool] = ..., awaited_revision: _Optional[int] = ..., may_evict: _Optional[bool] = ..., evicted_at: _Optional[int] = ..., access_version: _Optional[int] = ..., user: _Optional[bytes] = ..., losses: _Optional[bytes] = ..., identity: _Optional[bytes] = ..., is_final: _Optional[bool] = ...) -> None: ...
 
 class AccessLosses(_message.Message):
     __slots__ = ("version", "losses")

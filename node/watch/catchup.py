@@ -36,6 +36,9 @@ PACED_BYTES: Final = 64 << 10
 MAX_HITS: Final = 8192
 """Limit on (event, range) matches per slice, which delays live events by about 5 ms."""
 
+MAX_HIT_RANGES: Final = 512
+"""Limit on the ranges with events in a slice. Each needs a reply, or its removal from the lane: up to 15 us."""
+
 _FILTERS: Final = NOPUT | NODELETE | PREV | RESUMED
 
 _Reply = tuple[FrontWatches, list[Watcher], int, Sequence[bytes | memoryview]]
@@ -182,7 +185,7 @@ class Lane:
                     else:
                         hit[1].append((revision, change))
             matched_revisions += count > before
-            if count >= MAX_HITS or matched_revisions >= MAX_REVISIONS:
+            if count >= MAX_HITS or len(hits) >= MAX_HIT_RANGES or matched_revisions >= MAX_REVISIONS:
                 if revision < end:
                     end = revision
                 break

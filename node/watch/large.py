@@ -25,7 +25,7 @@ SLICE_BYTES: Final = 1 << 20
 SLICE_MATCHES: Final = 8192
 
 SLICE_RANGES: Final = 1024
-"""A front delivers the recipients of one item in one step. A key in more watched ranges makes its revision large."""
+"""A front delivers the recipients of one item in one step. A revision in more watched ranges is large."""
 
 Steps = Iterator[bool]
 """Yields after each slice: True to continue immediately, False while it waits for credit from a front."""
@@ -38,10 +38,12 @@ def is_large(changes: list[Change], index: RangeIndex[Any]) -> bool:
     if len(index) <= SLICE_RANGES and len(changes) * len(index) <= SLICE_MATCHES:
         return False
     total = 0
+    matched: set[int] = set()
     for change in changes:
-        matches = len(index.match(change[1], SLICE_RANGES))
-        total += matches
-        if matches > SLICE_RANGES or total > SLICE_MATCHES:
+        matches = index.match(change[1], SLICE_RANGES)
+        total += len(matches)
+        matched.update(map(id, matches))
+        if len(matched) > SLICE_RANGES or total > SLICE_MATCHES:
             return True
     return False
 

@@ -59,6 +59,13 @@ def _for_each[T](items: list[T], action: Callable[[T], None]) -> Steps:
         yield
 
 
+def _by_size(streams: list[WatchStream]) -> list[list[WatchStream]]:
+    """The small streams and the large ones, if any. They retire apart, so that the small ones end sooner."""
+    small = [stream for stream in streams if len(stream.watches) <= STEP_WATCHES]
+    large = [stream for stream in streams if len(stream.watches) > STEP_WATCHES]
+    return [part for part in (small, large) if part]
+
+
 class WatchHub:
     def __init__(
         self,
@@ -87,6 +94,7 @@ class WatchHub:
         self.endpoint_changes = 0
         self.stop_status: Status | None = None
         """Set while `stop` removes the watches. No stream to a member is open then, and none of a client opens."""
+        self._is_exiting = False
         self.groups: dict[Spec, Group] = {}
         self.sessions: dict[SessionKey, WatchSession] = {}
         self._shards: dict[SessionKey, Shards] = {}
@@ -198,14 +206,12 @@ class WatchHub:
         self._retire(streams, status)
 
     def retire_all(self, status: Status) -> None:
-        """Closes the clients' streams shortly."""
+        """Closes the clients' streams shortly, because the worker exits."""
+        self._is_exiting = True
         self._retire(self._client_streams(), status)
 
     def _retire(self, streams: list[WatchStream], status: Status) -> None:
-        """Retires large streams apart from the others, which get no events from their removal until their end."""
-        small = [stream for stream in streams if len(stream.watches) <= STEP_WATCHES]
-        large = [stream for stream in streams if len(stream.watches) > STEP_WATCHES]
-        for part in filter(None, (small, large)):
+        for part in _by_size(streams):
             share = self.time_share.sibling()
             share.run(retire(self, part, status, share))
 
@@ -223,13 +229,13 @@ class WatchHub:
             session.stream.close()
         for observer in [subscriber for subscriber in self.subscribers if not isinstance(subscriber, WatchStream)]:
             observer.end(*status)
-        share = self.time_share.sibling()
-        share.run(self._stop_steps(status, share, has_moved=has_moved))
+        self.time_share.sibling().run(self._stop_steps(status, has_moved=has_moved))
 
-    def _stop_steps(self, status: Status, share: TimeShare, *, has_moved: bool) -> Steps:
-        """The streams end last, so that their clients do not reconnect while they would be rejected."""
-        if has_moved and self._client_streams():
-            yield from retire(self, self._client_streams(), status, share)
+    def _stop_steps(self, status: Status, *, has_moved: bool) -> Steps:
+        """Streams end last, or their clients would reconnect and be rejected. After a move, those get another hub."""
+        if has_moved:
+            for part in _by_size(self._client_streams()):
+                yield from retire(self, part, status, self.time_share.sibling())
         streams = self._client_streams()
         for stream in streams:
             yield from stream.detach()
@@ -264,7 +270,8 @@ class WatchHub:
         self.time_share.run(map(Group.drop_if_unused, groups))
 
     def drop(self, group: Group) -> None:
-        if self.groups.get(group.spec) is group:
+        """Does nothing in a worker that exits: canceling every upstream watch would delay the clients' progress."""
+        if self.groups.get(group.spec) is group and not self._is_exiting:
             del self.groups[group.spec]
             self._retained.pop(group, None)
             self._stop_sweeps_if_idle()

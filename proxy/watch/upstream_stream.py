@@ -396,7 +396,10 @@ class UpstreamWatchStream(PieceReceiver):
                 watch.on_created(WatchExtension.FromString(message))
             self._on_created(watch, reply)
         elif reply.watch_id == NO_WATCH and not reply.canceled:
-            self._on_progress(reply.header.revision, header_field(reply.header))
+            if WatchExtension.FromString(message).is_final:
+                self._on_final_revision(reply.header.revision)
+            else:
+                self._on_progress(reply.header.revision, header_field(reply.header))
         elif reply.watch_id == NOTICE_WATCH_ID:
             self._owner.on_upstream_losses(WatchExtension.FromString(message).losses)
         elif watch is not None and reply.canceled:
@@ -433,6 +436,12 @@ class UpstreamWatchStream(PieceReceiver):
             if watch.state is UpstreamState.ACTIVE and watch.created_after < covered:
                 watch.on_progress(revision)
         self._owner.on_upstream_progress(covered, revision, header)
+
+    def _on_final_revision(self, revision: int) -> None:
+        """It responds to no request, and covers every watch that the member has confirmed."""
+        for watch in list(self.watches):
+            if watch.state is UpstreamState.ACTIVE:
+                watch.on_progress(revision)
 
     def _on_canceled(self, watch: UpstreamWatch, reply: WatchResponse) -> None:
         if (state := watch.state) is UpstreamState.CLOSED:

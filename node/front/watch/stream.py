@@ -480,7 +480,17 @@ class WatchStream(StreamRegistrations):
     def on_frozen(self) -> None:
         """A proxy needs the final revision for its clients (WP19), and cannot request it after the keyspace's move."""
         if self.is_of_proxy:
-            self._deliveries.request_marker(self._send_progress_notifications, list(self._progress_notify_watches))
+            self._deliveries.request_marker(self._send_final_revision, None)
+
+    def _send_final_revision(self, _subject: None, revision: int) -> None:
+        """Sends one response for all watches if it can. The move may end before a proxy has read thousands."""
+        if self.is_closed or self.is_detached:
+            return
+        if self._is_synced(revision):
+            extension = WatchExtension(is_final=True).SerializeToString()
+            self.wire.send(self._deliveries.header(revision) + watch_id_field(NO_WATCH) + extension)
+        else:
+            self._send_progress_notifications(list(self._progress_notify_watches), revision)
 
     def _send_progress_notifications(self, due: list[ClientWatch], revision: int) -> None:
         self._notifying = False

@@ -1,9 +1,11 @@
 """Invariant 9: the watch process moves and removes very many watchers in slices, and they miss nothing."""
 
+from itertools import batched
+
 import pytest
 
 from kvorum.node.links.frames import Kind
-from kvorum.node.watch import ranges, registry
+from kvorum.node.watch import catchup, large, ranges, registry
 from kvorum.node.watch.registry import Registry
 from tests.node.watch.assembly import World, revisions
 from tests.node.watch.test_keyspaces import WatchUnderTest
@@ -99,6 +101,30 @@ def test_stalled_watchers_resume_in_slices(moves):
     world.run()
     assert_each_got(client, written)
     assert max(moves) == SLICE
+
+
+@pytest.mark.parametrize("keys_per_revision", [1, WATCHERS])
+def test_slice_of_a_catch_up_has_events_for_few_ranges(monkeypatch, keys_per_revision):
+    monkeypatch.setattr(catchup, "MAX_HIT_RANGES", SLICE)
+    for module in (catchup, large):
+        monkeypatch.setattr(module, "SLICE_RANGES", SLICE)
+    sizes, send = [0], catchup.Lane._send
+
+    def counted(lane, start, end, current, replies):
+        replies = list(replies)
+        sizes.append(len(replies))
+        return send(lane, start, end, current, replies)
+
+    monkeypatch.setattr(catchup.Lane, "_send", counted)
+    world = World()
+    keys = [b"%03d" % number for number in range(WATCHERS)]
+    written = [world.txn(*[(key, b"v") for key in part]) for part in batched(keys, keys_per_revision, strict=True)]
+    client = world.fronts[0].open()
+    for key in keys:
+        client.create(key, start_revision=written[0])
+    world.run()
+    assert sorted(revisions(client.take())) == sorted(written * keys_per_revision)
+    assert max(sizes) <= SLICE
 
 
 def test_watcher_that_is_cancelled_between_slices_is_skipped(moves):

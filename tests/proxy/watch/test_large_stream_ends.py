@@ -1,6 +1,7 @@
 """Invariant 9: a server that closes very many watches does so in steps, and their clients miss nothing (WP19)."""
 
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 
@@ -78,7 +79,7 @@ def test_watches_are_removed_and_get_their_progress_in_steps(cause):
     assert max(after - before for before, after in pairwise(sent)) <= STEP_WATCHES
     assert sorted(reply.watch_id for reply in client.take()) == list(range(WATCHES * (cause in WITH_PROGRESS)))
     world.run()
-    assert world.registry.watchers == 0
+    assert world.registry.watchers == (WATCHES if cause == "proxy stops" else 0)  # its exit removes them
 
 
 @pytest.mark.parametrize("request_at", range(0, 24, 2))
@@ -105,6 +106,24 @@ def test_no_progress_during_the_close_passes_an_undelivered_event(cause, request
                 assert reply.header.revision < written[0]
 
 
+@pytest.mark.parametrize("is_synced", [True, False])
+def test_move_gives_all_watches_the_final_revision_from_one_response_per_synced_upstream_stream(is_synced):
+    world = proxy_world()
+    client = open_client(world)
+    final = world.put(b"other")
+    for end in world.upstream.streams:
+        end.client.peer = Mock(session=Mock(account=Mock(is_shared=True)))
+        end.client.handler._compacted_watches += not is_synced
+        end.client.handler.on_frozen()
+    world.member.run_member_only()
+    assert [len(end.client.buffer) for end in world.upstream.streams] == ([1, 1, 1] if is_synced else [20, 20, 10])
+    world.settle()
+    client.take()
+    world.hub.stop(errors.STOPPED, has_moved=True)
+    world.pass_time(2 * STEP_TIMEOUT_S)
+    assert [reply.header.revision for reply in client.take()] == [final] * WATCHES
+
+
 def test_half_closed_stream_ends_with_the_servers_status_if_only_compacted_watches_remain():
     world = proxy_world()
     client = open_client(world)
@@ -120,11 +139,14 @@ def test_half_closed_stream_ends_with_the_servers_status_if_only_compacted_watch
     assert client.status == errors.STOPPED
 
 
-def test_small_stream_does_not_wait_for_a_large_one_that_drains_with_it():
+@pytest.mark.parametrize("cause", ["proxy drains", "proxy stops", "keyspace moves"])
+def test_small_stream_does_not_wait_for_a_large_one_that_closes_with_it(cause):
     world = proxy_world()
     large, small = open_client(world), small_client(world, b"other")
-    large.handler.on_retire(errors.STOPPED)
-    drain(world, small)
+    if cause == "proxy drains":
+        large.handler.on_retire(errors.STOPPED)
+    _, close = CLOSES[cause]
+    close(world, small)
     while small.status is None:
         run_iteration(world)
     assert large.handler.watches
