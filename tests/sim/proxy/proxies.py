@@ -90,6 +90,7 @@ class SimulatedProxy:
         worker = WorkerContext(self._config, 0, None, clients, None, load_namespaces_file(self._config))
         logger = Logger((self._log,), Level.INFO, LogFormat.CONSOLE, lambda: round(self._world.now_s * 1e9))
         proxy = self._proxy = Proxy(worker, logger)
+        self._hubs = []
         self._loop.check_step = self._check_watches
         await proxy.listen()
         self.is_serving = True
@@ -98,7 +99,10 @@ class SimulatedProxy:
         await proxy.stop()
 
     def _check_watches(self) -> None:
-        check_invariants([hub for _, hub in self._proxy.services.keyspaces.routes.hubs])
+        """A hub that has lost its route counts until it has removed its watches."""
+        routed = [hub for _, hub in self._proxy.services.keyspaces.routes.hubs]
+        self._hubs = routed + [hub for hub in self._hubs if hub.stop_status is not None and hub not in routed]
+        check_invariants(self._hubs)
 
     def _tick(self) -> None:
         self._proxy.services.pool.tick()
