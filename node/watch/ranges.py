@@ -39,35 +39,37 @@ class RangeIndex[T]:
     """A map from key ranges to values. `match(key)` returns the values of all ranges that contain the key."""
 
     def __init__(self) -> None:
-        self._values: dict[Range, T] = {}
+        self._intervals: dict[Range, T] = {}
         self._keys: dict[bytes, T] = {}
+        """The single keys. They are in no other dict, because each large one grows in a long step."""
         self._root: _Node[T] | None = None
         self._cache: dict[bytes, tuple[T, ...]] = {}
 
     def __len__(self) -> int:
-        return len(self._values)
+        return len(self._intervals) + len(self._keys)
 
     def get(self, key_range: Range) -> T | None:
-        return self._values.get(key_range)
+        key, end = key_range
+        return self._intervals.get(key_range) if end else self._keys.get(key)
 
     def ranges(self) -> tuple[Range, ...]:
-        return tuple(self._values)
+        return (*self._intervals, *((key, b"") for key in self._keys))
 
     def add(self, key_range: Range, value: T) -> None:
-        assert key_range not in self._values
+        assert self.get(key_range) is None
         self._cache.clear()
-        self._values[key_range] = value
         key, end = key_range
         if end:
+            self._intervals[key_range] = value
             self._root = _insert(self._root, key, None if end == FROM_KEY else end, value)
         else:
             self._keys[key] = value
 
     def remove(self, key_range: Range) -> None:
         self._cache.clear()
-        del self._values[key_range]
         key, end = key_range
         if end:
+            del self._intervals[key_range]
             self._root = _remove(self._root, key, None if end == FROM_KEY else end)
         else:
             del self._keys[key]
