@@ -83,6 +83,7 @@ class Pools:
         self.relays = RelaySlots()
         self.events = Pool(shares.events)
         self.lists = Pool(shares.lists)
+        self.is_draining = False
         self.upstream_events = 0
         self.upstream_lists = 0
         self.shared_lists = 0

@@ -475,7 +475,8 @@ class KeepAliveService:
 
     @property
     def holds_renewals(self) -> bool:
-        return self.client_streams >= MIN_HOLD_STREAMS
+        """A worker that drains holds none, because its stop would drop them just before the clients' outage."""
+        return self.client_streams >= MIN_HOLD_STREAMS and not self.pools.is_draining
 
     def unary(self) -> dict[str, UnaryHandler]:
         return calls.pass_through(self._revoke, self._callers, (LEASE_REVOKE,))

@@ -51,6 +51,10 @@ def id_of(key: LeaseKey) -> int:
     return key if isinstance(key, int) else key[0]
 
 
+def _interval_s(ttl_s: int) -> float:
+    return min(ttl_s / 3, MAX_INTERVAL_S)
+
+
 class _Lease:
     """The state of a lease that has pending requests or was renewed within the last interval."""
 
@@ -144,7 +148,8 @@ class Renewals:
             lease = self._add(key, _Lease())
         if lease.ttl_s and lease.sent_at is None and key not in self._queue:
             remaining_s = int(lease.renewed_at + lease.ttl_s - now)
-            if remaining_s >= 1 and stream not in lease.served:
+            is_recent = now < lease.renewed_at + _interval_s(lease.ttl_s)  # the tick that ends the interval may be late
+            if is_recent and remaining_s >= 1 and stream not in lease.served:
                 lease.served.add(stream)
                 lease.needs_renewal = True
                 lease.requested_at = now
@@ -219,7 +224,7 @@ class Renewals:
         lease.needs_renewal = lease.requested_at > sent_at  # a member would have renewed once more
         lease.served, lease.hedged = {*lease.waiting, *lease.hedged}, ()
         lease.waiting.clear()
-        self._schedule_check(key, lease, sent_at + min(reply.TTL / 3, MAX_INTERVAL_S))
+        self._schedule_check(key, lease, sent_at + _interval_s(reply.TTL))
         return requests
 
     def overdue(self, sent_by: float, limit: int, *, is_blocked: bool) -> list[Renewal]:

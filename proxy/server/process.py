@@ -154,6 +154,7 @@ class Proxy:
 
     async def drain(self) -> None:
         self._pages.is_draining = True  # before the decision, so that two stopping proxies do not rely on each other
+        self.services.pools.is_draining = True
         max_s = self._config.drain_period_s
         if not self._config.has_auto_drain:
             self._listeners[self.server].close()

@@ -102,7 +102,7 @@ class Services:
                 logger=LeasingLog(logger),
             )
         self.pool = MemoryPool(loop.call_later, loop.time)
-        pools = Pools(self.pool)
+        pools = self.pools = Pools(self.pool)
         self._registration: Registration | None = None
         self.siblings = None if status is None else Siblings(upstream, status, hosts, spawn)
         keyspaces = self.keyspaces = KeyspaceService(

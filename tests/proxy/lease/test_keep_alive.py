@@ -161,6 +161,17 @@ def test_periodic_renewals_of_many_streams_are_held_if_the_ttl_allows(
     assert (proxy.upstream.writes, len(proxy.upstream.tokens)) == (2 if is_held else 11, streams + 10)
 
 
+def test_worker_that_drains_holds_no_renewal(proxy: Proxy) -> None:
+    handlers = [proxy.open_client_stream()[0] for _ in range(MIN_HOLD_STREAMS)]
+    proxy.service.pools.is_draining = True
+    for writes in (1, 2):
+        send_keep_alive(handlers[0], 7)
+        proxy.run_once()
+        assert proxy.upstream.writes == writes
+        proxy.upstream.respond((7, 30))
+        proxy.advance(9.01)
+
+
 def test_caller_without_tenant_is_rejected(proxy: Proxy) -> None:
     proxy.rejection = errors.PERMISSION_DENIED
     _, stream = proxy.open_client_stream()

@@ -39,6 +39,12 @@ def complete_renewal(core: Renewals, time_s: float = 0.0, lease: int = LEASE, tt
     assert core.on_response(reply(lease, ttl_s)) == [(stream, 0)]
 
 
+def test_client_that_has_reconnected_gets_a_renewal_after_the_interval_even_before_the_tick() -> None:
+    core = Renewals()
+    complete_renewal(core)
+    complete_renewal(core, 3.1, stream=B)
+
+
 def test_keep_alives_during_in_flight_renewal_share_its_response() -> None:
     core = Renewals()
     assert core.on_keep_alive(A, 0, LEASE, 0.0) is None

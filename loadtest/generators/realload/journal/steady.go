@@ -17,6 +17,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	v3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+	"google.golang.org/grpc"
 )
 
 const (
@@ -74,10 +75,11 @@ func connectCrowd(count int) {
 	}
 }
 
-// crowdConfig omits the work of a handshake that only the client has: reading its certificate again, and a spare P-384
-// key share. Real clients do that on their own machines, whereas a crowd would take the CPU from the servers.
+// crowdConfig omits the work of a connection that only the client has: reading its certificate again, a spare P-384 key
+// share, and large buffers. Real clients do that on their own machines, whereas a crowd would take the servers' CPU.
 func crowdConfig() v3.Config {
 	config := clientConfig()
+	config.DialOptions = []grpc.DialOption{grpc.WithReadBufferSize(1 << 10), grpc.WithWriteBufferSize(1 << 10)}
 	if config.TLS != nil {
 		config.TLS.GetClientCertificate = nil
 		config.TLS.Certificates = []tls.Certificate{must(tls.LoadX509KeyPair(*cert, *certKey))}
