@@ -201,10 +201,10 @@ def test_upstream_loss_after_revoke_merges_waiters_into_one_renewal() -> None:
 
 
 def test_scheduled_renewal_is_resent_only_within_promised_ttl() -> None:
-    for reconnect_at, sent in ((11.9, [LEASE]), (12.1, [])):
+    for reconnect_at, sent in ((11.8, [LEASE]), (12.0, [])):
         core = Renewals()
         complete_renewal(core)
-        core.on_keep_alive(B, 0, LEASE, 3.0)
+        assert core.on_keep_alive(B, 0, LEASE, 2.9) is not None
         core.tick(3.0)
         assert core.take_due(3.0, 10) == [LEASE]
         core.on_stream_lost()
