@@ -8,7 +8,7 @@ from kvorum.node.links.frames import Kind
 from kvorum.node.watch import catchup, large, ranges, registry
 from kvorum.node.watch.registry import Registry
 from tests.node.watch.assembly import World, revisions
-from tests.node.watch.test_keyspaces import WatchUnderTest
+from tests.node.watch.linked_process import WatchUnderTest
 
 WATCHERS = 50
 SLICE = 8

@@ -43,6 +43,8 @@ def test_recreating_a_keyspace_many_times_leaks_bounded_objects_and_files(tmp_pa
             config, 0, str(tmp_path), operator, None, callers, Mock(), pools, Mock(), Mock(), None
         )
         cluster = keyspaces.connections.clusters["c"] = Mock(poll_state=PollState.SUCCEEDED, copies={}, budget=None)
+        loop = asyncio.get_running_loop()
+        cluster.time_slices = TimeSlices(loop.call_soon, loop.time)
         keyspaces.dispatcher._find(None, None, False)
         for lineage in range(1, routes.SWEEP_BACKENDS + 11):
             cluster.copies["a"] = [Copy(Route("c", 1, lineage, lineage, 1), CatalogEntry.ACTIVE, 1)]

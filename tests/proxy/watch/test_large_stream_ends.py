@@ -11,15 +11,20 @@ from kvorum.base.wire.peer import Peer
 from kvorum.proxy.watch.hub import RESTORED, RETIRE_BATCH_S
 from kvorum.server.watch.retirement import STEP_TIMEOUT_S
 from tests.node.watch.assembly import create_watch, revisions
-from tests.proxy.watch.test_many_watches import (  # noqa: F401
+from tests.proxy.watch.many_watches import (
     STEP_WATCHES,
     WATCHES,
     member_world,
     proxy_world,
+    set_small_limits,
     small_client,
-    small_limits,
     with_watches,
 )
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    set_small_limits(monkeypatch)
 
 
 def run_iteration(world):

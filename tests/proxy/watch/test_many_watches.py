@@ -8,7 +8,6 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.protocol.watch_replies import NO_WATCH
-from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.node.front.watch import stream as member_stream
 from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
@@ -18,40 +17,23 @@ from kvorum.proxy.watch.group import Group
 from kvorum.proxy.watch.progress import Survey
 from kvorum.proxy.watch.stream import WatchStream
 from kvorum.proxy.watch.upstream_stream import UpstreamWatch
-from tests.node.watch.assembly import World, create_watch, revisions
-from tests.proxy.watch.assembly import FakeUpstreamStream, ProxyWorld, set_step_watches, slow_clock
-
-WATCHES = 50
-STEP_WATCHES = 8
-SESSION_WATCHES = 20
+from tests.node.watch.assembly import create_watch, revisions
+from tests.proxy.watch.assembly import FakeUpstreamStream
+from tests.proxy.watch.many_watches import (
+    SESSION_WATCHES,
+    STEP_WATCHES,
+    WATCHES,
+    member_world,
+    proxy_world,
+    set_small_limits,
+    small_client,
+    with_watches,
+)
 
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch):
-    set_step_watches(monkeypatch, STEP_WATCHES)
-    monkeypatch.setattr(hub, "MAX_SESSION_WATCHES", SESSION_WATCHES)
-    monkeypatch.setattr(member_stream, "MIN_ANNOUNCED_WATCHES", SESSION_WATCHES // 2)
-
-
-def proxy_world(**options):
-    world = ProxyWorld(**options)
-    world.work_time = slow_clock()
-    return world
-
-
-def member_world():
-    world = World()
-    front = world.fronts[0]
-    front.member.time_share = TimeShare(TimeSlices(front.soon.append, slow_clock()))
-    return world
-
-
-def with_watches(world, client, **fields):
-    for number in range(WATCHES):
-        client.create(b"k%d" % number, **fields)
-        world.run()
-        assert [reply.canceled for reply in client.take()] == [False]
-    return client
+    set_small_limits(monkeypatch)
 
 
 def watches_per_session(world):
@@ -157,13 +139,6 @@ def test_member_without_extensions_gets_all_watches_on_one_stream(monkeypatch):
     world = proxy_world()
     with_watches(world, world.open())
     assert watches_per_session(world) == [WATCHES]
-
-
-def small_client(world, *keys):
-    client = world.open()
-    for key in keys:
-        create_watch(world, client, key=key)
-    return client
 
 
 def send_progress_requests(world, client):
