@@ -9,7 +9,7 @@ pausing that keyspace alone, which the sender treats like a lack of credit (inva
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -18,13 +18,12 @@ from kvorum.base.runtime.memory import shares
 from kvorum.node.links.frames import PAUSE, RESUME, SECTION, Frame, Kind, Process, pause_bytes, split_sections
 from kvorum.node.links.link import Streams
 from kvorum.node.links.requests import DEFAULT_KEYSPACE_ID
+from kvorum.node.watch.large import Steps
 from kvorum.node.watch.outbox import FRAME_BYTES, Pieces
 from kvorum.node.watch.registry import Registry
 
 SWEEP_INTERVAL_S: Final = 5.0
 """Idle registries run this often, to unsubscribe from events. Unused ones are then dropped."""
-
-_CLOSED: Final = object()
 
 
 class _FrontLink:
@@ -78,7 +77,7 @@ class KeyspaceRegistries:
         self._fronts = {front: _FrontLink(front, links) for front in fronts}
         self.registries: dict[int, Registry] = {}
         self._due: dict[int, None] = {}
-        self._closing: deque[Iterator[None]] = deque()  # the remaining slices of dropped registries
+        self._closing: deque[Steps] = deque()  # the remaining slices of dropped registries
         self.last_served: Collection[int] = ()
         """The keyspaces of the last `run_once`."""
         self._backlogs: dict[int, int] = {}  # bytes received since the registry last had no backlog
@@ -141,7 +140,7 @@ class KeyspaceRegistries:
                     self._send_request(keyspace_id, RESUME)
                 if is_sweep and registry.is_unused:
                     self._drop(keyspace_id)
-        if self._closing and next(self._closing[0], _CLOSED) is _CLOSED:
+        if self._closing and next(self._closing[0], None) is None:
             self._closing.popleft()
         for link in links:
             if link.parts:

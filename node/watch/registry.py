@@ -147,13 +147,13 @@ class Registry:
         self._ring.limit_bytes = ring_bytes
         self._ring.evict()
 
-    def close(self) -> Iterator[None]:
+    def close(self) -> Steps:
         """Breaks all reference cycles. Yields between slices of its watchers."""
         self._sliced_work = None
         for number in list(self._fronts):
             self.remove_front(number)
         while self._requests:
-            yield
+            yield True
             self._slice_cancels = 0
             self._process_requests()
 
@@ -500,7 +500,7 @@ class Registry:
         self._mark_stalled(blocked)
         following = next((item for item in revisions if item[0] == served + 1), None) if served < end else None
         if following is not None and lane.is_large(following[1]):
-            yield True
+            yield True  # the revisions before it were a slice of their own
             yield from self._catch_up_large(lane, LargeRevision(*following, has_prev=True))
         else:
             yield from self._reassign_caught_up(lane, served)

@@ -475,7 +475,7 @@ class KeepAliveService:
 
     @property
     def holds_renewals(self) -> bool:
-        """A worker that drains holds none, because its stop would drop them just before the clients' outage."""
+        """Whether periodic renewals wait for each other. Not during a drain, because the stop would drop them."""
         return self.client_streams >= MIN_HOLD_STREAMS and not self.pools.is_draining
 
     def unary(self) -> dict[str, UnaryHandler]:

@@ -232,7 +232,9 @@ class WatchHub:
         self.time_share.sibling().run(self._stop_steps(status, has_moved=has_moved))
 
     def _stop_steps(self, status: Status, *, has_moved: bool) -> Steps:
-        """Streams end last, or their clients would reconnect and be rejected. After a move, those get another hub."""
+        """Removes all watches, groups and sessions, and only then ends the streams, whose clients reconnect at once.
+
+        After a move, they end earlier, because their clients get another hub."""
         if has_moved:
             for part in _by_size(self._client_streams()):
                 yield from retire(self, part, status, self.time_share.sibling())
@@ -270,7 +272,7 @@ class WatchHub:
         self.time_share.run(map(Group.drop_if_unused, groups))
 
     def drop(self, group: Group) -> None:
-        """Does nothing in a worker that exits: canceling every upstream watch would delay the clients' progress."""
+        """Removes a group and cancels its upstream watch. A worker that exits skips that, to finish in time."""
         if self.groups.get(group.spec) is group and not self._is_exiting:
             del self.groups[group.spec]
             self._retained.pop(group, None)

@@ -55,7 +55,7 @@ def retire(hub: WatchHub, streams: list[WatchStream], status: errors.Status, sha
 
 
 def _cohorts_of(streams: list[WatchStream]) -> Iterator[tuple[WatchStream, Cohort]]:
-    """Looks each watch up only at its turn, because it may move or end between steps."""
+    """Yields each watch's stream and cohort, looked up only then, because a watch may move or end between steps."""
     for stream in streams:
         for id_field in list(stream.watches):
             if (cohort := stream.watches.get(id_field)) is not None:
@@ -63,7 +63,7 @@ def _cohorts_of(streams: list[WatchStream]) -> Iterator[tuple[WatchStream, Cohor
 
 
 def _probes(upstream: Transport, groups: dict[Fields, Group]) -> list[Probe]:
-    """`groups` has one that each caller may read, by the caller's credentials."""
+    """Builds the probes for the compacted revision. `groups` has one that each caller may read, by credentials."""
     probes: list[Probe] = []
     for credentials, group in list(groups.items())[-MAX_PROBED_CALLERS:]:
         probes.append(partial(_probe_by_read, upstream, credentials, group.spec))

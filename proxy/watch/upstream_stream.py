@@ -396,8 +396,8 @@ class UpstreamWatchStream(PieceReceiver):
                 watch.on_created(WatchExtension.FromString(message))
             self._on_created(watch, reply)
         elif reply.watch_id == NO_WATCH and not reply.canceled:
-            if WatchExtension.FromString(message).is_final:
-                self._on_final_revision(reply.header.revision)
+            if WatchExtension.FromString(message).is_final:  # it responds to no request, and covers all watches
+                self._advance_watches(reply.header.revision, self.progress_requests + 1)
             else:
                 self._on_progress(reply.header.revision, header_field(reply.header))
         elif reply.watch_id == NOTICE_WATCH_ID:
@@ -432,15 +432,13 @@ class UpstreamWatchStream(PieceReceiver):
         self._first_open_request = covered + 1 if covered < self.progress_requests else 0
         # Only watches created before the request are certainly covered: the response may be reordered with a later
         # watch's `created`.
-        for watch in list(self.watches):
-            if watch.state is UpstreamState.ACTIVE and watch.created_after < covered:
-                watch.on_progress(revision)
+        self._advance_watches(revision, covered)
         self._owner.on_upstream_progress(covered, revision, header)
 
-    def _on_final_revision(self, revision: int) -> None:
-        """It responds to no request, and covers every watch that the member has confirmed."""
+    def _advance_watches(self, revision: int, covered: int) -> None:
+        """Reports progress to the active watches that were created before the progress request `covered`."""
         for watch in list(self.watches):
-            if watch.state is UpstreamState.ACTIVE:
+            if watch.state is UpstreamState.ACTIVE and watch.created_after < covered:
                 watch.on_progress(revision)
 
     def _on_canceled(self, watch: UpstreamWatch, reply: WatchResponse) -> None:

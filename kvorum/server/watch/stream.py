@@ -222,7 +222,10 @@ class BaseWatchStream[W](ABC):
         yield
 
     def _progress_of(self, id_fields: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
-        """There is none at the revision of an event: Go clients before 3.5.8 would resume there, and get it again."""
+        """Yields the items of `final_progress` for these watches.
+
+        There is none at the revision of an event: Go clients before 3.5.8 would resume there, and get the event again.
+        """
         for id_field, last_event, revision, header in self._caught_up_watches(id_fields):
             start = self._resume_from.get(id_field, 0)
             if 0 < start < last_event:
