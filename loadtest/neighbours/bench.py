@@ -15,6 +15,7 @@ from math import ceil
 import uvloop
 
 from kvorum.base.protocol import keyspaces, methods
+from kvorum.base.runtime.fd_limits import raise_fd_limit
 from kvorum.pb.operator_pb2 import (
     Catalog,
     ChangeRequest,
@@ -212,6 +213,7 @@ def main() -> None:
     args = parser.parse_args()
     if unknown := [name for name in args.rows if name not in choices]:
         parser.error(f"unknown row {unknown[0]}")
+    raise_fd_limit()  # the noisy process inherits it, for its fleet
     if args.etcd:
         print(args.etcd)
     sys.exit(0 if uvloop.run(_run(args.rows or [*ROWS, *SHARES], args.keys, args.seconds)) else 1)

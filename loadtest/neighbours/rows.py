@@ -50,6 +50,8 @@ from loadtest.neighbours.tenant import OK, TXN_OPS, Target, Tenant, exchange, fi
 WATCHES = 5000
 BURST = 2000
 CONNECTIONS = 500
+FLEET = 4000
+OPENING_STREAMS = 100
 
 NOISY, SECURED, DEFAULT = "noisy", "secured", ""
 """The keyspaces. Authentication is enabled in the second by its row."""
@@ -267,6 +269,39 @@ async def watch_churn(noise: Noise) -> Steps:
     await repeat(churn, noise.until, 2.0)
 
 
+async def watch_streams(noise: Noise, *, streams: int, watches: int, is_one_key: bool = False) -> Steps:
+    """Many streams on one connection, as jetcd opens them. One key is written, and then the connection closes."""
+    channel = noise.connect()
+
+    async def open_stream(number: int) -> Call:
+        keys = [b"w" if is_one_key else b"w%d/%d" % (number, n) for n in range(watches)]
+        return await noise.watch([WatchCreateRequest(key=key) for key in keys], channel)
+
+    for start in range(0, streams, OPENING_STREAMS):
+        await asyncio.gather(*map(open_stream, range(start, start + OPENING_STREAMS)))
+    yield
+    await noise.attempt(methods.PUT, PutRequest(key=b"w"))
+    await asyncio.sleep((noise.until - time.monotonic()) / 4)
+    await channel.close()
+    await asyncio.sleep(noise.until - time.monotonic())
+
+
+async def watched_by_fleet(noise: Noise, *, value_bytes: int) -> Steps:
+    """Each of many connections watches the same key. They only count its events, to leave the probe CPU time."""
+    streams: list[Call] = []
+    for _ in range(FLEET // OPENING_STREAMS):
+        opening = (noise.watch([WatchCreateRequest(key=b"w")], noise.connect()) for _ in range(OPENING_STREAMS))
+        streams += await asyncio.gather(*opening)
+
+    async def put() -> None:
+        await noise.attempt(methods.PUT, PutRequest(key=b"w", value=bytes(value_bytes)))
+        for stream in streams:
+            await read(stream)
+
+    yield
+    await repeat(put, noise.until, 1.0)
+
+
 async def watched_puts(
     noise: Noise, creates: Sequence[WatchCreateRequest], txns: Sequence[TxnRequest], events: int
 ) -> Steps:
@@ -376,6 +411,11 @@ ROWS: dict[str, Row] = {
     "logins": Row(logins, SECURED),
     "lock-waiters": Row(lock_waiters),
     "watch-churn": Row(watch_churn),
+    "watch-streams": Row(partial(watch_streams, streams=20_000, watches=1)),
+    "watch-streams-one-key": Row(partial(watch_streams, streams=20_000, watches=1, is_one_key=True)),
+    "full-watch-streams": Row(partial(watch_streams, streams=200, watches=250)),
+    "fleet-events": Row(partial(watched_by_fleet, value_bytes=100)),
+    "fleet-large-events": Row(partial(watched_by_fleet, value_bytes=50_000)),
     "watched-keys": Row(watched_keys),
     "watched-prefix": Row(watched_prefix),
     "watched-ranges": Row(watched_ranges),

@@ -55,6 +55,7 @@ class Backend:
         time_share: TimeShare,
         *,
         ordered: bool,
+        is_named_keyspace: bool = False,
         read_owned: Callable[[bytes], bytes | None] | None = None,
         non_holding: NonHoldingUpstream | None = None,
         open_elsewhere: OpenElsewhere = lambda *_: None,
@@ -76,7 +77,15 @@ class Backend:
             call_later=loop.call_later,
             open_elsewhere=open_elsewhere,
         )
-        hub = self.hub = WatchHub(transport, pools, loop.call_soon, loop.call_later, loop.time, time_share)
+        hub = self.hub = WatchHub(
+            transport,
+            pools,
+            loop.call_soon,
+            loop.call_later,
+            loop.time,
+            time_share,
+            is_named_keyspace=is_named_keyspace,
+        )
         self.lists = SharedLists(hub)
         self.keep_alives.terms = hub.terms = invalidator.terms
         reads = CachedReads(large_reads, callers, invalidator, self.lists, ordered=ordered, read_owned=read_owned)

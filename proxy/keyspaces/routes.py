@@ -183,6 +183,7 @@ class Routes:
             keyspace,
             cluster,
             transport,
+            is_named_keyspace=True,
             open_elsewhere=transport.open_elsewhere,
             non_holding=NonHoldingTransport(transport),
         )

@@ -122,6 +122,11 @@ class Group:
 
     # Membership.
 
+    @property
+    def size(self) -> int:
+        """The number of its watches, and of the pending requests that refer to it."""
+        return self._users
+
     def acquire(self) -> None:
         """Until `release`, the group is not dropped, and buffers its events."""
         self._users += 1

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable
-from functools import partial
-from itertools import batched
+from functools import cached_property, partial
+from itertools import batched, count
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final
 
@@ -51,6 +51,10 @@ MAX_SESSIONS: Final = 256
 MAX_SESSION_WATCHES: Final = 2048
 """Further watches get another upstream stream. A member pauses, resumes and probes all watches of one in a step."""
 
+MAX_GROUP_WATCHES: Final = 256
+"""In a named keyspace, further watches of a range get another group. An event is written to a group's watches in one
+step, which takes 10 to 60 us for each connection."""
+
 
 def _for_each[T](items: list[T], action: Callable[[T], None]) -> Steps:
     for part in batched(items, STEP_WATCHES, strict=False):
@@ -75,8 +79,11 @@ class WatchHub:
         call_later: CallLater,
         now: Callable[[], float],
         time_share: TimeShare,
+        *,
+        is_named_keyspace: bool = False,
     ) -> None:
         """`time_share` runs the work that grows with the number of watches."""
+        self._is_named_keyspace = is_named_keyspace
         self.time_share = time_share
         self.upstream = upstream
         self.pools = pools
@@ -96,6 +103,9 @@ class WatchHub:
         """Set while `stop` removes the watches. No stream to a member is open then, and none of a client opens."""
         self._is_exiting = False
         self.groups: dict[Spec, Group] = {}
+        self._further_groups: dict[Spec, list[Group]] = {}
+        """By the spec of the first group, which was full."""
+        self._parts = count(1)
         self.sessions: dict[SessionKey, WatchSession] = {}
         self._shards: dict[SessionKey, Shards] = {}
         """By the key of the first shard."""
@@ -114,6 +124,11 @@ class WatchHub:
         self.watches = 0
         self.events_coalesced = 0
         """Events delivered to clients without another copy from the member."""
+
+    @cached_property
+    def response_share(self) -> TimeShare:
+        """The time for the responses to creates and cancels, which must not wait for a large stream's removal."""
+        return self.time_share.sibling()
 
     @property
     def upstream_watches(self) -> int:
@@ -186,8 +201,7 @@ class WatchHub:
         queue.add(request)
 
     def on_leader_lost(self, status: Status) -> None:
-        for stream in list(self._leader_streams):
-            stream.end(*status)
+        self.time_share.run(map(methodcaller("end", *status), list(self._leader_streams)))
 
     def on_restored(self, lost_revision: int) -> None:
         """The cluster is below a revision that it had reached. Only the first report has an effect."""
@@ -263,8 +277,23 @@ class WatchHub:
         """Finds or creates the group for a tenant's spec. The caller must `release` it."""
         group = self.groups.get(spec)
         if group is None:
-            group = self.groups[spec] = Group(self, spec, self.pools.events.share_of(tenant))
+            group = self._add_group(spec, tenant)
+        elif self._is_named_keyspace and group.size >= MAX_GROUP_WATCHES:
+            group = self._further_group(spec, tenant)
         group.acquire()
+        return group
+
+    def _further_group(self, spec: Spec, tenant: Hashable | None) -> Group:
+        """Finds or creates a group for a spec whose first group is full. The newest is the most likely to have room."""
+        groups = self._further_groups.setdefault(spec, [])
+        for group in reversed(groups):
+            if group.size < MAX_GROUP_WATCHES:
+                return group
+        groups.append(self._add_group(spec._replace(part=next(self._parts)), tenant))
+        return groups[-1]
+
+    def _add_group(self, spec: Spec, tenant: Hashable | None) -> Group:
+        group = self.groups[spec] = Group(self, spec, self.pools.events.share_of(tenant))
         return group
 
     def drop_unused(self, groups: list[Group]) -> None:
@@ -275,9 +304,17 @@ class WatchHub:
         """Removes a group and cancels its upstream watch. A worker that exits skips that, to finish in time."""
         if self.groups.get(group.spec) is group and not self._is_exiting:
             del self.groups[group.spec]
+            if group.spec.part:
+                self._remove_further_group(group)
             self._retained.pop(group, None)
             self._stop_sweeps_if_idle()
             group.dispose()
+
+    def _remove_further_group(self, group: Group) -> None:
+        first = group.spec._replace(part=0)
+        self._further_groups[first].remove(group)
+        if not self._further_groups[first]:
+            del self._further_groups[first]
 
     def retain(self, group: Group) -> None:
         """Calls `end_retention` once the group has had no create for a while."""

@@ -35,8 +35,10 @@ if TYPE_CHECKING:
     from kvorum.proxy.watch.stream import WatchStream
 
 MAX_BATCH_REQUESTS: Final = 2000
-"""Creates and cancels handled per event loop iteration (5 ms)."""
+"""Creates and cancels that share one round trip to the member."""
 MAX_RANGES: Final = 1000
+STEP_RESPONSES: Final = 64
+"""A step responds to this many. A create of a new range takes 20 to 50 us."""
 RANGES_PER_TXN: Final = 100
 """Below the 128 operations that a member allows by default."""
 
@@ -193,8 +195,14 @@ class RequestQueue:
         self._hub.upstream.call(STATUS, b"", parsing_callback(StatusResponse, done), self._metadata, RETRY_TIMEOUT_S)
 
     def _respond_to_batch(self) -> None:
+        self._hub.response_share.call(self._respond_to_part)
+
+    def _respond_to_part(self) -> None:
+        """Responds to the first requests of the batch. The others follow in further steps, if their check is still
+        current then."""
         hub = self._hub
-        pending = [request for request in self._batch if not request.stream.is_closed]
+        part = self._batch[:STEP_RESPONSES]
+        pending = [request for request in part if not request.stream.is_closed]
         if pending and hub.stop_status is not None:  # their streams are about to close
             hub.call_later(RETRY_BACKOFF.first_s, self._respond_to_batch)
             return
@@ -205,17 +213,19 @@ class RequestQueue:
             self._check_batch()  # the response may be from a member or cluster that is no longer in use
             return
         header = hub.terms.with_latest_term(hub.header)
-        batch, self._batch = self._batch, []
         # A stream's progress request replaces its previous one, and costs a visit of all its watches.
-        last_progress = {request.stream: request for request in batch if request.kind is RequestKind.PROGRESS}
-        for request in batch:
+        last_progress = {request.stream: request for request in self._batch if request.kind is RequestKind.PROGRESS}
+        del self._batch[:STEP_RESPONSES]
+        for request in part:
             is_replaced = request.kind is RequestKind.PROGRESS and last_progress[request.stream] is not request
             if not request.stream.is_closed and not is_replaced:
                 self._respond(request, header)
             if request.group is not None:
                 request.group.release()
             request.stream.complete_request(request.size_bytes)
-        if self._requests:
+        if self._batch:
+            self._respond_to_batch()
+        elif self._requests:
             hub.call_soon(self._next_batch)
         else:
             del hub.queues[self._metadata]

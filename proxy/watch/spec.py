@@ -17,6 +17,8 @@ class Spec(NamedTuple):
     range_end: bytes
     flags: int
     namespace: Namespace | None
+    part: int = 0
+    """Distinguishes the further groups of a range that has too many watches for one."""
 
 
 def create_message(spec: Spec, watch_id: int, start: int, extension: WatchExtension, *, is_resumed: bool) -> bytes:

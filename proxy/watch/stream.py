@@ -67,8 +67,6 @@ class WatchStream(BaseWatchStream[Cohort | None]):
     """How the scheduled pass over very many parked cohorts resumes them, unless it has begun."""
     _progress: ProgressWait | None = None
     """From its first progress request on."""
-    _is_ending = False
-    """Whether its wire has closed. Very many watches are then still being removed."""
 
     def __init__(
         self,
@@ -104,17 +102,10 @@ class WatchStream(BaseWatchStream[Cohort | None]):
             self.user_name = token.removeprefix(FORWARDED_NAME).encode()
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        if not (self.is_closed or self._is_ending):
-            self._is_ending = True
+        if self.is_open:
             self._leave_tenant()
             self._close_relay()
             self._on_departure(self._hub.time_share)
-
-    def end(self, code: int, text: str) -> None:
-        """Closes the wire at once. Very many watches are removed in steps, as after the client's departure."""
-        if not (self.is_closed or self._is_ending):
-            self.on_cancel(None)
-            self.wire.end(code, text)
 
     def on_retire(self, status: Status) -> bool:
         if not self.is_retiring:

@@ -80,6 +80,12 @@ class TimeShare:
         if now - started > MIN_CAUSE_S:
             long_steps.attribute(**self._owner)
 
+    def call_now(self, callback: Callable[[], None]) -> None:
+        """Runs a short piece ahead of the tenant's queue, and counts its time."""
+        started = self._now()
+        callback()
+        self.charge(started)
+
     def call(self, callback: Callable[[], None]) -> None:
         """`run` for a single step."""
         self.run(_one_step(callback))

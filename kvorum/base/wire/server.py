@@ -16,7 +16,7 @@ from weakref import WeakSet
 from kvorum.base.wire.accepted_protocol import AcceptedProtocol
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.grpc.server_connection import ServerConnection
-from kvorum.base.wire.grpc.server_protocol import TICK_S, GrpcProtocol
+from kvorum.base.wire.grpc.server_protocol import STEP_CONNECTIONS, TICK_S, GrpcProtocol, write_in_steps
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.http1.connection import Http1Connection, Http1Handler
 from kvorum.base.wire.http2.exchange import Http2Handler
@@ -160,6 +160,11 @@ class Server:
         """Returns the protocol of a plaintext connection to a TLS port, which serves only a gateway's pings."""
         return AcceptedProtocol(self, serves_only_pings=True)
 
+    @property
+    def has_tenants(self) -> bool:
+        """Whether connections must share the time for their output."""
+        return self.tenant_input is not None and self.tenant_input.has_tenants
+
     def defer_flush(self) -> None:
         """Keeps the next responses from scheduling a flush. The caller must call `flush` right after them."""
         self._flush_scheduled = True
@@ -170,8 +175,11 @@ class Server:
         dirty = self._dirty
         if dirty:
             self._dirty = []
-            for protocol in dirty:
-                protocol.write()
+            if len(dirty) > STEP_CONNECTIONS and self.has_tenants:
+                write_in_steps(dirty)
+            else:
+                for protocol in dirty:
+                    protocol.write()
 
     # Shutdown.
 

@@ -53,6 +53,8 @@ class BaseWatchStream[W](ABC):
 
     _is_half_closed = False
     _held_requests = 0
+    _is_ending = False
+    """Whether its wire has closed. Very many watches are then still being removed."""
     is_retiring = False
     final_progress: deque[tuple[int, bytes]] | None = None
     """From the start of `detach` on: the removed watches' progress notifications, each with the revision at which the
@@ -71,6 +73,11 @@ class BaseWatchStream[W](ABC):
         self._watch_account = wire.account.for_watches()
         self._watch_count = self._watch_bytes = self._next_id = self._pending = self._pending_bytes = 0
         self._reading = True
+
+    @property
+    def is_open(self) -> bool:
+        """Whether its client can still get responses."""
+        return not (self.is_closed or self._is_ending)
 
     def on_message(self, message: bytes, *, has_waited: bool = False) -> None:
         if self.is_closed or self.is_detached:
@@ -234,17 +241,22 @@ class BaseWatchStream[W](ABC):
                 yield start, header + id_field
 
     def end(self, code: int, text: str) -> None:
-        if not self.is_closed:
-            self._close()
+        """Closes the wire at once. Very many watches are removed in steps, as after the client's departure."""
+        if self.is_open:
+            self.on_cancel(None)
             self.wire.end(code, text)
 
     def _on_departure(self, share: TimeShare | None) -> None:
-        """Closes the stream after its wire has closed: in steps of the tenant's `share` if it has many watches.
+        """Closes the stream after its wire has closed: in steps of the tenant's `share` if it has many watches, or
+        if other streams that closed with it have used up the tenant's time.
 
         Meanwhile it works like the stream of a client that discards all responses.
         """
-        if share is None or len(self.watches) <= STEP_WATCHES:
+        self._is_ending = True
+        if share is None or len(self.watches) <= 1:  # as for a lock, which must get no further response
             self._close()
+        elif len(self.watches) <= STEP_WATCHES and not share.is_exhausted:
+            share.call_now(self._close)
         else:
             self._drop_waiting_creates()
             share.defer(partial(share.run, self._close_in_steps()))  # the caller may be iterating over its watches

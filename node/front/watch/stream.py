@@ -122,12 +122,12 @@ class WatchStream(StreamRegistrations):
     # transport callbacks
 
     def on_cancel(self, reason: CancelReason | None) -> None:
-        if not self.is_closed:
+        if self.is_open:
             self._deliveries.member.count_stream_failure(WATCH, reason)
             self._on_departure(self._deliveries.member.time_share)
 
     def on_writable(self) -> None:
-        if not self.is_closed:
+        if self.is_open:
             super().on_writable()
             self._maybe_resume_reading()
 

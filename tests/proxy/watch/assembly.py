@@ -17,7 +17,7 @@ from kvorum.errors import Code
 from kvorum.pb.rpc_pb2 import ResponseHeader, StatusResponse, TxnRequest, TxnResponse, WatchRequest
 from kvorum.proxy.forward.pools import Pools
 from kvorum.proxy.tenants.tenant import Tenant
-from kvorum.proxy.watch import hub, progress, retirement, upstream_stream
+from kvorum.proxy.watch import hub, progress, requests, retirement, upstream_stream
 from kvorum.proxy.watch import stream as proxy_stream
 from kvorum.proxy.watch.hub import WatchHub
 from kvorum.server.watch import retirement as base_retirement
@@ -40,6 +40,7 @@ def slow_clock() -> Callable[[], float]:
 def set_step_watches(monkeypatch, watches: int) -> None:
     for module in (base_retirement, base_stream, hub, progress, proxy_stream, upstream_stream):
         monkeypatch.setattr(module, "STEP_WATCHES", watches)
+    monkeypatch.setattr(requests, "STEP_RESPONSES", watches)
     for module in (progress, retirement):
         monkeypatch.setattr(module, "SURVEY_WATCHES", watches)
 
@@ -287,7 +288,7 @@ class ProxyWorld:
 
     upstream_type = FakeUpstream
 
-    def __init__(self, *, prefix: bytes = b"", **member: Any) -> None:
+    def __init__(self, *, prefix: bytes = b"", is_named_keyspace: bool = False, **member: Any) -> None:
         self.member = Member(**member)
         self.member.outer = self
         self.upstream = self.upstream_type(self.member)
@@ -299,7 +300,15 @@ class ProxyWorld:
         self.work_time = clock.time
         """The clock by which the hub's slices end. By default it stands still, so that none does."""
         share = TimeShare(TimeSlices(self.soon.append, lambda: self.work_time()))
-        self.hub = WatchHub(self.upstream, self.pools, self.soon.append, clock.call_later, clock.time, share)
+        self.hub = WatchHub(
+            self.upstream,
+            self.pools,
+            self.soon.append,
+            clock.call_later,
+            clock.time,
+            share,
+            is_named_keyspace=is_named_keyspace,
+        )
         self.resolve = lambda _, head: Caller(encode_metadata(head.metadata), self.prefix, self.tenant)
         self.upstream.listeners.append(self.hub.reconnect)
         self.fronts = [self]

@@ -35,6 +35,9 @@ def _check_hub(hub) -> int:
             cohorts[cohort.group].add(cohort)
     assert hub.watches == watches
     assert all(hub.groups.get(group.spec) is group for group in (*cohorts, *hub._retained))
+    further = [(spec, group) for spec, groups in hub._further_groups.items() for group in groups]
+    assert set(further) == {(spec._replace(part=0), group) for spec, group in hub.groups.items() if spec.part}
+    assert all(hub._further_groups.values())
     upstreams, buffers = set(), []
     for group in hub.groups.values():
         _check_group(group, cohorts[group], len(requests[group]))

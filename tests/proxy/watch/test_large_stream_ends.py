@@ -87,6 +87,62 @@ def test_watches_are_removed_and_get_their_progress_in_steps(cause):
     assert world.registry.watchers == (WATCHES if cause == "proxy stops" else 0)  # its exit removes them
 
 
+ABRUPT_CLOSES = {
+    "proxy loses the leader": (proxy_world, lambda world: world.hub.on_leader_lost(errors.NO_LEADER)),
+    "member loses the leader": (member_world, lambda world: world.fronts[0].service.close_leaderless()),
+    "operator changes": (
+        member_world,
+        lambda world: world.fronts[0].service.close_selected(lambda _peer: True, errors.NO_LEADER),
+    ),
+}
+
+
+def open_streams(world, streams, watches):
+    clients = [world.fronts[0].open(metadata={"hasleader": ("true",)}) for _ in range(streams)]
+    for client in clients:
+        client.peer = Peer("client", None, is_grpc=True)
+        for number in range(watches):
+            create_watch(world, client, key=b"k%d" % number)
+    return clients
+
+
+def removed_per_iteration(world, clients, close):
+    handlers = [client.handler for client in clients]
+    remaining = [sum(len(handler.watches) for handler in handlers)]
+    close()
+    for _ in range(4 * WATCHES):
+        remaining.append(sum(len(handler.watches) for handler in handlers))
+        run_iteration(world)
+    assert not remaining[-1]
+    return [before - after for before, after in pairwise(remaining)]
+
+
+@pytest.mark.parametrize(("streams", "watches"), [(1, WATCHES), (10, STEP_WATCHES)])
+@pytest.mark.parametrize("cause", ABRUPT_CLOSES)
+def test_abrupt_close_removes_watches_in_steps_and_sends_no_later_event(cause, streams, watches):
+    new_world, close = ABRUPT_CLOSES[cause]
+    world = new_world()
+    clients = open_streams(world, streams, watches)
+    assert max(removed_per_iteration(world, clients, lambda: close(world))) == STEP_WATCHES
+    world.put(b"k0")
+    world.run()
+    assert [(client.status, client.take()) for client in clients] == [(errors.NO_LEADER, [])] * streams
+    assert not world.registry.watchers
+
+
+@pytest.mark.parametrize("new_world", [member_world, proxy_world])
+def test_many_small_streams_that_leave_together_are_removed_in_steps(new_world):
+    world = new_world()
+    clients = open_streams(world, 10, STEP_WATCHES)
+
+    def leave():
+        for client in clients:
+            client.handler.on_cancel(None)
+
+    assert max(removed_per_iteration(world, clients, leave)) == STEP_WATCHES
+    assert not world.registry.watchers
+
+
 @pytest.mark.parametrize("request_at", range(0, 24, 2))
 @pytest.mark.parametrize("cause", CLOSES)
 def test_no_progress_during_the_close_passes_an_undelivered_event(cause, request_at):

@@ -16,7 +16,7 @@ from kvorum.node.watch import large, registry
 from kvorum.proxy.forward import pools
 from kvorum.proxy.lease import encoding
 from kvorum.proxy.settings import dialing
-from kvorum.proxy.watch import buffer, hub, oversized, progress, session, stream, upstream_stream
+from kvorum.proxy.watch import buffer, hub, oversized, progress, requests, session, stream, upstream_stream
 from kvorum.server.watch import stream as base_stream
 
 
@@ -44,6 +44,8 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[Any, ...]], ...] = (
     ((session,), "BUSY_BYTES", (16 << 10, 64 << 10)),
     ((hub,), "RETAIN_S", (0.5, 0.5, 15.0)),
     ((hub,), "MAX_SESSION_WATCHES", (1, 3, 2048)),
+    ((hub,), "MAX_GROUP_WATCHES", (1, 3, 256)),
+    ((requests,), "STEP_RESPONSES", (1, 2, 64)),
     ((front_stream,), "MIN_ANNOUNCED_WATCHES", (1,)),
     ((base_stream, hub, progress, stream, upstream_stream), "STEP_WATCHES", (1, 2, 256)),
     ((progress,), "SURVEY_WATCHES", (1, 2048)),

@@ -1,7 +1,8 @@
 """The server's side of one gRPC connection, without I/O: requests to handlers, replies to octets."""
 
-from collections.abc import Callable
-from functools import lru_cache
+from collections.abc import Callable, Iterable
+from functools import lru_cache, partial
+from operator import methodcaller
 from struct import Struct
 from typing import Any, Final
 
@@ -142,26 +143,30 @@ class ServerConnection(Connection):
     def deny(self, status: Status) -> None:
         """Fails the open calls and all further ones. A write that may have been applied still gets its response."""
         self.peer.session.denial = status
-        for stream in list(self.streams.values()):
-            if isinstance(stream, Http2Exchange):
-                stream.abort()
-            elif isinstance(stream, DiscardedRequest):
-                continue
-            elif stream.queued_bytes or stream.tail == b"":
-                self.abort_response(stream, *status)
-            elif isinstance(stream, ServerStream):
-                stream.cancel(*status, CancelReason.DENIED)
-            elif not (stream.route.is_write and stream.remote_closed and stream.id not in self.windows.waiting):
-                stream.end(*status)
-                stream.notify_cancelled()
+        self._for_each_stream(self.streams.values(), partial(self._deny_stream, status))
+
+    def _deny_stream(self, status: Status, stream: OpenStream) -> None:
+        if isinstance(stream, Http2Exchange):
+            stream.abort()
+        elif isinstance(stream, DiscardedRequest):
+            return
+        elif stream.queued_bytes or stream.tail == b"":
+            self.abort_response(stream, *status)
+        elif isinstance(stream, ServerStream):
+            stream.cancel(*status, CancelReason.DENIED)
+        elif not (stream.route.is_write and stream.remote_closed and stream.id not in self.windows.waiting):
+            stream.end(*status)
+            stream.notify_cancelled()
 
     def cancel_denied_streams(self) -> None:
+        self._for_each_stream(self.streams.values(), self._cancel_if_denied)
+
+    def _cancel_if_denied(self, stream: OpenStream) -> None:
         denied = self.peer.session.denied_authorities
-        for stream in list(self.streams.values()):
-            if isinstance(stream, ServerStream) and stream.head.authority in denied:
-                stream.cancel(*denied[stream.head.authority], CancelReason.DENIED)
-            elif isinstance(stream, Http2Exchange) and (field_value(stream.headers, b"host") or "") in denied:
-                stream.abort()
+        if isinstance(stream, ServerStream) and stream.head.authority in denied:
+            stream.cancel(*denied[stream.head.authority], CancelReason.DENIED)
+        elif isinstance(stream, Http2Exchange) and (field_value(stream.headers, b"host") or "") in denied:
+            stream.abort()
 
     def abort_response(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
         """Discards the rest of a response that has begun. The trailers keep it from looking complete."""
@@ -320,8 +325,8 @@ class ServerConnection(Connection):
         streams = self.streams.values()
         endless = [stream for stream in streams if isinstance(stream, ServerStream) and stream.route.is_endless]
         if len(endless) == len(streams) or now >= self.keepalive.retire_at + RETIRE_GRACE_S:
-            for stream in endless:
-                stream.cancel(Code.UNAVAILABLE, CancelReason.RETIRED.value, CancelReason.RETIRED)
+            retire = methodcaller("cancel", Code.UNAVAILABLE, CancelReason.RETIRED.value, CancelReason.RETIRED)
+            self._for_each_stream(endless, retire)
 
     def on_connection_lost(self, text: str) -> None:
         super().on_connection_lost(text)
@@ -330,6 +335,13 @@ class ServerConnection(Connection):
         self.unread_replies.largest = None  # its `on_cancel` may refer to this connection
 
     # Hooks of the base class.
+
+    def _for_each_stream(self, streams: Iterable[OpenStream], action: Callable[[Any], None]) -> None:
+        """Takes a step of the tenant's time for each stream that is still open, because it may have very many."""
+        if self.time_share is None:
+            super()._for_each_stream(streams, action)
+        elif streams := list(streams):
+            self.time_share.run(action(stream) for stream in streams if stream.id in self.streams)
 
     def _charge_peer_reset(self, stream: Any) -> None:
         """Charges the flood budget for a rapid reset (CVE-2023-44487), which immediately follows its request and wastes

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum, auto
 from functools import partial
+from itertools import batched
 from typing import TYPE_CHECKING, Any
 
+from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.admission.output import Backlog
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.shedding import BACKLOG_READ_BYTES
@@ -34,6 +37,9 @@ MAX_PAUSE_S = 4.0
 
 TICK_S = 1.0
 """The interval at which a server checks the timeouts of its connections."""
+
+STEP_CONNECTIONS = 16
+"""Where there are tenants, a step writes to this many connections, in 10 to 300 us each."""
 
 _LINGER_S = 2.0  # for the peer to read the final frames before the socket closes
 _DRAINED_LINGER_S = 30.0  # the last responses of a drained connection may still be on their way to a slow client
@@ -188,6 +194,13 @@ class GrpcProtocol(asyncio.Protocol):
         self.connection.set_congested(False)
         self.write()
 
+    def eof_received(self) -> bool:
+        """Closes the connection in its tenant's time, because a fleet may leave at once."""
+        if not self._server.has_tenants:
+            return False
+        self._call_in_turn(self._transport.close)
+        return True
+
     def connection_lost(self, exc: Exception | None) -> None:
         self._server.remove(self)
         if self._input_share is not None and self._server.tenant_input is not None:
@@ -221,7 +234,7 @@ class GrpcProtocol(asyncio.Protocol):
         if self._pauses and Pause.MEMORY in self._pauses and not self._lacks_memory():
             self._end_pause(Pause.MEMORY)
         if connection.ready_streams and connection.has_more_output:
-            asyncio.get_running_loop().call_soon(self._continue_writing)
+            asyncio.get_running_loop().call_soon(partial(self._call_in_turn, self._continue_writing))
         elif connection.closed or (connection.keepalive.final_stream_id is not None and connection.drained):
             self._close_with_linger()
 
@@ -237,7 +250,10 @@ class GrpcProtocol(asyncio.Protocol):
                 self.connection.send_control(frames.settings({}))  # its keepalive ping may be behind the unread data
         elif (quiet_until := self.connection.quiet_until(now)) > now + TICK_S:
             self._server.suspend_ticks(self, quiet_until)
-        self.write()
+        if self.connection.dirty:  # its output may be waiting for its tenant's time
+            self._call_in_turn(self.write)
+        else:
+            self.write()
 
     def drain(self) -> None:
         self._server.resume_ticks(self)
@@ -305,6 +321,14 @@ class GrpcProtocol(asyncio.Protocol):
         else:
             self.connection.abort_response(stream, *error)
 
+    def _call_in_turn(self, callback: Callable[[], None]) -> None:
+        """Calls it in the time of the connection's tenant, or at once if the server has no tenants."""
+        share = self.connection.time_share
+        if share is not None and self._server.has_tenants:
+            share.call(callback)
+        else:
+            callback()
+
     def _continue_writing(self) -> None:
         if not self._transport.is_closing():
             self.connection.refill_output()
@@ -337,3 +361,20 @@ class GrpcProtocol(asyncio.Protocol):
                 self._transport.write_eof()
             else:  # there is nothing to lose
                 self._transport.close()
+
+
+def write_in_steps(protocols: list[GrpcProtocol]) -> None:
+    """Writes the output of many connections, each in its tenant's time, so that a fleet delays no other tenant."""
+    by_share = defaultdict[TimeShare | None, list[GrpcProtocol]](list)
+    for protocol in protocols:
+        by_share[protocol.connection.time_share].append(protocol)
+    for share, own in by_share.items():
+        if share is None:
+            _write_each(own)
+        else:
+            share.run(map(_write_each, batched(own, STEP_CONNECTIONS, strict=False)))
+
+
+def _write_each(protocols: Iterable[GrpcProtocol]) -> None:
+    for protocol in protocols:
+        protocol.write()

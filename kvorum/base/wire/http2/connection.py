@@ -5,7 +5,8 @@ There are no event objects: a hook is a direct call with the frame's offset in t
 is one dict lookup (0.1 us, against 6 us for decoding it).
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from struct import iter_unpack
 from typing import Any, Final
 
@@ -82,6 +83,11 @@ class Connection(Sender):
     def _on_lost(self, stream: Any, text: str) -> None:
         """The connection was lost; the stream is already removed."""
         raise NotImplementedError
+
+    def _for_each_stream(self, streams: Iterable[Any], action: Callable[[Any], None]) -> None:
+        """Runs an action that may close streams for each of these."""
+        for stream in list(streams):
+            action(stream)
 
     def _on_ping(self, payload: bytes) -> None:
         self.out.append(frames.ping(payload, ack=True))
@@ -197,10 +203,12 @@ class Connection(Sender):
 
     def on_connection_lost(self, text: str) -> None:
         self.closed = True
-        for stream in list(self.streams.values()):
-            self._remove_stream(stream)
-            self._on_lost(stream, text)
+        self._for_each_stream(self.streams.values(), partial(self._lose_stream, text))
         self.wake = _ignore_wake
+
+    def _lose_stream(self, text: str, stream: Any) -> None:
+        self._remove_stream(stream)
+        self._on_lost(stream, text)
 
     # For the subclass and its streams.
 

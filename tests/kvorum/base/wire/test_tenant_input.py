@@ -1,19 +1,23 @@
-"""A server that shares its input among tenants."""
+"""A server that shares its time for input and output among tenants."""
 
 import asyncio
 import gzip
+from itertools import pairwise
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from kvorum import errors
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
-from kvorum.base.wire.grpc.server_protocol import TOO_MANY_CONNECTIONS, GrpcProtocol
+from kvorum.base.wire.grpc.server_protocol import STEP_CONNECTIONS, TOO_MANY_CONNECTIONS, GrpcProtocol
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ClientLimits
+from kvorum.base.wire.routes import CancelReason
 from kvorum.base.wire.server import Server
 
 PATH, STREAM = "/test.Service/Method", "/test.Service/Stream"
@@ -168,3 +172,128 @@ def test_tenants_large_response_is_not_compressed(monkeypatch):
     compressed = []
     monkeypatch.setattr(codec, "frame_gzip", frame_gzip)
     serve(check, lambda message: bytes(int(message)))
+
+
+def open_streams(server, state, tenant, count):
+    """Returns a client with that many endless streams. The end of each takes a tenth of a slice."""
+
+    def on_cancel(reason):
+        state.time += SLICE_S / 10
+        state.handled.append(reason)
+
+    peer = Peer(server, tenant)
+    for _ in range(count):
+        peer.client.start(ClientStream(STREAM, (), None, Mock()), 0.0)
+    peer.send()
+    run_slices(state)
+    for stream in peer.protocol.connection.streams.values():
+        stream.route.is_endless = True
+        stream.handler = SimpleNamespace(on_cancel=on_cancel)
+    return peer
+
+
+def run_slices(state):
+    """Returns how many items each slice has handled."""
+    counts = [len(state.handled)]
+    while state.soon:
+        state.soon.pop(0)()
+        counts.append(len(state.handled))
+    return [after - before for before, after in pairwise([0, *counts])]
+
+
+def deny_authority(protocol):
+    protocol.peer.session.denied_authorities = {"a": errors.PERMISSION_DENIED}
+    protocol.connection.cancel_denied_streams()
+
+
+def retire(protocol):
+    protocol.retire()
+    protocol.connection.finish_drain(0.0)
+
+
+ENDS = {
+    "loss": (lambda protocol: protocol.connection_lost(None), CancelReason.LOST),
+    "violation": (lambda protocol: protocol.data_received(frames.window_update(0, 2**31 - 1)), CancelReason.LOST),
+    "denial": (lambda protocol: protocol.deny(errors.PERMISSION_DENIED), CancelReason.DENIED),
+    "denied authority": (deny_authority, CancelReason.DENIED),
+    "retirement": (retire, CancelReason.RETIRED),
+}
+
+
+@pytest.mark.parametrize("cause", ENDS)
+def test_many_streams_of_a_connection_end_in_slices_and_once_each(cause):
+    def check(server, state):
+        end, reason = ENDS[cause]
+        peer = open_streams(server, state, "noisy", 100)
+        end(peer.protocol)
+        peer.protocol.connection.on_connection_lost("closed")
+        assert max(run_slices(state)) <= 11
+        assert state.handled == [reason] * 100
+        assert not peer.protocol.connection.streams
+
+    serve(check)
+
+
+class SlowPeer(Peer):
+    """Once it has a state, each write to it and its close take a hundredth of a slice."""
+
+    state = None
+
+    def write(self, data):
+        super().write(data)
+        self.close()
+
+    def close(self):
+        if self.state is not None:
+            self.state.time += SLICE_S / 100
+            self.state.handled.append(self)
+
+
+def connect_fleet(server, state, tenant, count):
+    server.tenant_input._max_connections = lambda _tenant: count
+    fleet = [SlowPeer(server, tenant) for _ in range(count)]
+    for peer in fleet:
+        peer.state = state
+    return fleet
+
+
+def send_pings(peers):
+    for peer in peers:
+        peer.protocol.connection.send_control(frames.ping(bytes(8), ack=True))
+
+
+@pytest.mark.parametrize(("tenant", "max_writes"), [("noisy", 128), ("", 500)])
+def test_output_of_many_connections_is_written_in_slices_only_where_there_are_tenants(tenant, max_writes):
+    def check(server, state):
+        fleet = connect_fleet(server, state, tenant, 500)
+        send_pings(fleet)
+        server.flush()
+        assert max_writes - STEP_CONNECTIONS <= max(run_slices(state)) <= max_writes
+        assert state.handled == fleet
+
+    serve(check)
+
+
+@pytest.mark.parametrize("has_tick", [False, True])
+def test_quiet_tenant_gets_its_output_before_most_of_a_fleet(has_tick):
+    def check(server, state):
+        (quiet,), fleet = connect_fleet(server, state, "quiet", 1), connect_fleet(server, state, "noisy", 500)
+        send_pings([*fleet, quiet])
+        server.flush()
+        for peer in fleet if has_tick else ():
+            peer.protocol.tick(0.0)
+        assert state.handled[-1] is quiet and len(state.handled) < 130
+        run_slices(state)
+        assert len(state.handled) == 501
+
+    serve(check)
+
+
+def test_fleet_that_leaves_is_closed_in_slices():
+    def check(server, state):
+        fleet = connect_fleet(server, state, "noisy", 500)
+        assert all(peer.protocol.eof_received() for peer in fleet)
+        assert max(run_slices(state)) <= 101
+        assert state.handled == fleet
+
+    serve(check)

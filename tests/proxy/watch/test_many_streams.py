@@ -1,0 +1,118 @@
+"""Invariant 9: a proxy serves very many streams of one tenant in steps."""
+
+from itertools import pairwise
+
+import pytest
+
+from kvorum.proxy.watch import hub
+from tests.node.watch.assembly import create_watch, revisions
+from tests.proxy.watch.many_watches import STEP_WATCHES, proxy_world, set_small_limits, small_client
+
+GROUP_WATCHES = 4
+CLIENTS = 10
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch):
+    set_small_limits(monkeypatch)
+    monkeypatch.setattr(hub, "MAX_GROUP_WATCHES", GROUP_WATCHES)
+
+
+def group_sizes(world):
+    return sorted(group.size for group in world.hub.groups.values())
+
+
+@pytest.mark.parametrize(("is_named_keyspace", "sizes"), [(True, [2, 4, 4]), (False, [CLIENTS])])
+def test_each_upstream_message_reaches_at_most_one_group_of_clients(is_named_keyspace, sizes):
+    world = proxy_world(is_named_keyspace=is_named_keyspace)
+    clients = [small_client(world, b"key") for _ in range(CLIENTS)]
+    written = world.put(b"key")
+    world.member.run_member_only()
+    (upstream,) = world.upstream.streams
+    served = [0]
+    while upstream.step_replies(1):
+        served.append(sum(bool(client.buffer) for client in clients))
+    assert sorted(after - before for before, after in pairwise(served)) == sizes
+    assert [revisions(client.take()) for client in clients] == [[written]] * CLIENTS
+
+
+@pytest.mark.parametrize("leaving", range(CLIENTS))
+def test_new_watch_takes_a_free_place_before_another_group_is_created(leaving):
+    world = proxy_world(is_named_keyspace=True)
+    clients = [small_client(world, b"key") for _ in range(3 * GROUP_WATCHES)]
+    clients[leaving].handler.on_cancel(None)
+    small_client(world, b"key")
+    assert group_sizes(world) == [GROUP_WATCHES] * 3
+
+
+def test_further_groups_outlast_the_first_and_leave_nothing_behind():
+    world = proxy_world(is_named_keyspace=True)
+    clients = [small_client(world, b"key") for _ in range(CLIENTS)]
+    for client in clients[:GROUP_WATCHES]:
+        client.handler.on_cancel(None)
+    remaining = [*clients[GROUP_WATCHES:], small_client(world, b"key")]
+    written = world.put(b"key")
+    world.run()
+    assert [revisions(client.take()) for client in remaining] == [[written]] * len(remaining)
+    for client in remaining:
+        client.handler.on_cancel(None)
+    world.run()
+    assert not (world.hub.groups or world.hub._further_groups or world.registry.watchers)
+
+
+def test_watches_of_one_stream_in_several_groups_catch_up_and_report_progress():
+    world = proxy_world(is_named_keyspace=True)
+    first = world.put(b"key")
+    client = world.open()
+    for _ in range(CLIENTS):
+        client.create(b"key", start_revision=first)
+    second = world.put(b"key")
+    world.run()
+    replies = client.take()
+    for watch_id in range(CLIENTS):
+        assert revisions([reply for reply in replies if reply.watch_id == watch_id]) == [first, second]
+    client.progress()
+    world.pass_time(1)
+    assert [reply.header.revision for reply in client.take()] == [second]
+
+
+def send_creates(world, count):
+    """Returns clients whose creates share one check, which has just had its response."""
+    create_watch(world, world.open())
+    clients = [world.open() for _ in range(count)]
+    for number, client in enumerate(clients):
+        client.create(b"k%d" % number)
+    while not any(client.buffer for client in clients):
+        world.step_soon()
+        world.upstream.step_calls()
+    return clients
+
+
+def test_creates_of_many_streams_share_one_check_and_get_their_responses_in_steps():
+    world = proxy_world()
+    clients = send_creates(world, 5 * STEP_WATCHES)
+    checks, created = world.pools.permission_checks, [0]
+    for _ in range(10):
+        created.append(sum(bool(client.buffer) for client in clients))
+        world.step_soon()
+    assert max(after - before for before, after in pairwise(created)) == STEP_WATCHES
+    assert (created[-1], world.pools.permission_checks) == (len(clients), checks)
+
+
+def test_watch_that_waits_for_its_step_gets_the_events_since_its_revision():
+    world = proxy_world()
+    clients = send_creates(world, 5 * STEP_WATCHES)
+    written = world.put(b"k%d" % (len(clients) - 1))
+    world.run()
+    created, *events = clients[-1].take()
+    assert created.header.revision < written and revisions(events) == [written]
+
+
+def test_creates_that_wait_for_their_step_are_checked_again_at_another_member():
+    world = proxy_world()
+    clients = send_creates(world, 5 * STEP_WATCHES)
+    checks = world.pools.permission_checks
+    world.hub.reconnect()
+    world.pass_time(1)
+    assert world.pools.permission_checks > checks
+    assert [[reply.created for reply in client.take()] for client in clients] == [[True]] * len(clients)
