@@ -46,7 +46,7 @@ from kvorum.proxy.server.auto_drain import drain_if_replaceable
 from kvorum.proxy.server.listeners import BoundSocket
 from kvorum.proxy.server.services import Services
 from kvorum.proxy.server.shedding import shed_while_unreachable
-from kvorum.proxy.server.worker_context import WorkerContext
+from kvorum.proxy.server.worker_context import DRAIN_S, WorkerContext
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.credentials import Credential, read_credential
 from kvorum.proxy.settings.dialing import dial_options
@@ -57,9 +57,6 @@ from kvorum.server.http_access import HttpAccess, RebindingGuard, one_of
 from kvorum.server.json_api.gateway import JsonGateway
 
 TICK_S: Final = 2 * YOUNG_INTERVAL_S
-
-DRAIN_S: Final = 5.0
-"""How long shutdown waits for calls in flight."""
 
 MAX_TENANT_CONNECTIONS: Final = 10_000
 """Of a tenant with a keyspace, per worker. It also leaves half of the descriptors to others."""

@@ -15,7 +15,7 @@ import traceback
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvorum.base.cli.commands import EXIT_FAILED
 from kvorum.base.cli.greeting import greet
@@ -35,12 +35,14 @@ from kvorum.base.telemetry.log import Level, Logger, LogSettings
 from kvorum.base.wire.tls import UnusableFile
 from kvorum.proxy.server import listeners
 from kvorum.proxy.server.listeners import BoundSocket
-from kvorum.proxy.server.process import DRAIN_S, run
-from kvorum.proxy.server.worker_context import WorkerContext, load_namespaces_file
+from kvorum.proxy.server.worker_context import DRAIN_S, WorkerContext, load_namespaces_file
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile
 from kvorum.proxy.settings.tls import listen_context, upstream_context, warn_of_certificates
 from kvorum.proxy.tenants.tenant_record import read_record, record_path
+
+if TYPE_CHECKING:
+    from kvorum.proxy.server.process import Control
 
 READY: Final = "started gRPC proxy"
 HEARTBEAT_INTERVAL_S: Final = 1.0
@@ -147,6 +149,17 @@ def _make_run_dir(config: ProxyConfig) -> SocketDir:
         return make_socket_dir([*safe_temp_dirs(os.environ), Path(config.data_dir)])
     except OSError as error:
         raise StartFailed(str(error)) from None
+
+
+def run(worker: WorkerContext, logger: Logger, control: Control) -> None:
+    """Imports a worker's code, and runs it.
+
+    That import takes half of the start. The sockets listen meanwhile, because a gRPC client that is refused twice
+    during a restart waits for another 1.6 s.
+    """
+    from kvorum.proxy.server import process
+
+    process.run(worker, logger, control)
 
 
 def _notify_stopping(config: ProxyConfig, logger: Logger) -> None:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from kvorum.proxy.server.listeners import BoundSocket
 from kvorum.proxy.settings.config import ProxyConfig
 from kvorum.proxy.settings.namespaces_file import NamespacesFile, read_namespaces_file
+
+DRAIN_S: Final = 5.0
+"""How long a worker's shutdown waits for calls in flight."""
 
 
 @dataclass(frozen=True, slots=True)

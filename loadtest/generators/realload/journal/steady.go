@@ -11,6 +11,7 @@ import (
 	"flag"
 	"fmt"
 	"log"
+	"runtime"
 	"runtime/debug"
 	"time"
 
@@ -65,6 +66,7 @@ func runSteady() {
 // all their endpoints.
 func connectCrowd(count int) {
 	debug.SetGCPercent(400)
+	runtime.GOMAXPROCS(1) // more threads would spend the servers' CPU on looking for work
 	config := crowdConfig()
 	for index := range count {
 		db := must(v3.New(config))
