@@ -287,7 +287,7 @@ async def watch_streams(noise: Noise, *, streams: int, watches: int, is_one_key:
 
 
 async def watched_by_fleet(noise: Noise, *, value_bytes: int) -> Steps:
-    """Each of many connections watches the same key. They only count its events, to leave the probe CPU time."""
+    """Each of many connections watches the same key. They do not decode its events, to leave the probe CPU time."""
     streams: list[Call] = []
     for _ in range(FLEET // OPENING_STREAMS):
         opening = (noise.watch([WatchCreateRequest(key=b"w")], noise.connect()) for _ in range(OPENING_STREAMS))

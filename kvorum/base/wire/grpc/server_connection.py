@@ -341,7 +341,10 @@ class ServerConnection(Connection):
         if self.time_share is None:
             super()._for_each_stream(streams, action)
         elif streams := list(streams):
-            self.time_share.run(action(stream) for stream in streams if stream.id in self.streams)
+            self.time_share.run(map(action, filter(self._is_open, streams)))
+
+    def _is_open(self, stream: OpenStream) -> bool:
+        return stream.id in self.streams
 
     def _charge_peer_reset(self, stream: Any) -> None:
         """Charges the flood budget for a rapid reset (CVE-2023-44487), which immediately follows its request and wastes
