@@ -83,6 +83,12 @@ def _serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logge
         _provide_certificate(config, logger)
     raise_fd_limit()
     config = replace(config, memory_limit_bytes=config.memory_plan.activate(config.memory_limit_bytes, logger))
+    # A stop signal stays pending until it has a handler, so that the files of Unix sockets are removed.
+    with signals_blocked(STOP_SIGNALS):
+        return _listen_and_serve(config, namespaces, logger)
+
+
+def _listen_and_serve(config: ProxyConfig, namespaces: NamespacesFile | None, logger: Logger) -> int:
     sockets = listeners.bind_clients(config.listen_addr, config.workers)
     metrics = listeners.bind_url(config.metrics_addr) if config.metrics_addr is not None else None
     logger.info("listening for gRPC proxy client requests", address=config.listen_addr)
@@ -212,6 +218,7 @@ class _SignalControl:
             signal.signal(number, on_signal)
         if self.received is not None:
             on_stop(self.received)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
         _handle_hangup(reload)
 
     def ready(self) -> None:
@@ -331,7 +338,7 @@ class Supervisor:
         """Returns an exit code or a negated signal number. Raises StartFailed."""
         run_dir = _make_run_dir(self._config)
         with self._children.supervising((*STOP_SIGNALS, signal.SIGHUP)):
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [*STOP_SIGNALS, signal.SIGHUP])
             try:
                 return self._run(run_dir)
             finally:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from kvorum.base.protocol import methods
 from kvorum.base.tenancy.time_slices import TimeSlices
 from kvorum.base.wire.admission.pool import MemoryPool
-from kvorum.base.wire.peer import Peer
+from kvorum.base.wire.peer import NO_PEER, Peer
 from kvorum.errors import Status
 from kvorum.node.config import Config
 from kvorum.node.front.auth.passwords import PasswordQueue
@@ -127,7 +127,10 @@ class Scope:
             stream.stop(status)
 
     def close_streams_of(self, is_selected: Callable[[Peer], bool], status: Status) -> None:
-        self.watches.close_selected(is_selected, status)
+        """Closes the streams of some clients. The internal watch of a lock belongs to a unary call, and stays."""
+        for watch_stream in list(self.deliveries.streams):
+            if watch_stream.wire.peer is not NO_PEER and is_selected(watch_stream.wire.peer):
+                watch_stream.end(*status)
         for stream in list(self.member.streams):
             if isinstance(stream, OpenStream) and is_selected(stream.client):
                 stream.stop(status)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from operator import methodcaller
 
 from kvorum import errors
@@ -11,7 +10,7 @@ from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.timers import CallLater
 from kvorum.base.wire.call import CallbackCall
 from kvorum.base.wire.grpc.interceptors import split_watch_stream
-from kvorum.base.wire.peer import NO_PEER, Peer
+from kvorum.base.wire.peer import NO_PEER
 from kvorum.base.wire.routes import ReplyStream
 from kvorum.errors import Code, Status
 from kvorum.node.front.member import ANONYMOUS, Caller, CallHeaders, admit_stream
@@ -49,17 +48,8 @@ class WatchService:
 
     def close_leaderless(self) -> None:
         """Closes `hasleader` streams after too long without a leader (WP11)."""
-        self._close([item for item in self.deliveries.streams if item.needs_leader], errors.NO_LEADER)
-
-    def close_selected(self, is_selected: Callable[[Peer], bool], status: Status) -> None:
-        """Closes the streams of some clients. The internal watch of a lock belongs to a unary call, and stays."""
-        streams = [item for item in self.deliveries.streams if item.wire.peer is not NO_PEER]
-        self._close([item for item in streams if is_selected(item.wire.peer)], status)
-
-    def _close(self, streams: list[WatchStream], status: Status) -> None:
-        """Closes one stream per step. They get no later event, because the deliveries wait in the same queue."""
-        if streams:
-            self._run(map(methodcaller("end", *status), streams))
+        streams = [item for item in self.deliveries.streams if item.needs_leader]
+        self._run(map(methodcaller("end", *errors.NO_LEADER), streams))
 
     def retire_all(self, status: Status, call_later: CallLater) -> None:
         """Closes the clients' streams shortly, and `close_all` leaves them open until then. Locks resume no watch."""

@@ -119,9 +119,7 @@ def test_denied_authority_loses_only_its_own_http2_responses():
     streams = {host: Mock(Http2Exchange, headers=[(b"host", host)]) for host in (b"a", b"b")}
     peer = Peer("")
     peer.session.denied_authorities = {"a": NO_TENANT}
-    connection = ServerConnection.__new__(ServerConnection)
-    connection.peer, connection.streams, connection.time_share = peer, streams, None
-    connection.cancel_denied_streams()
+    ServerConnection.cancel_denied_streams(Mock(peer=peer, streams=streams))
     assert [stream.abort.called for stream in streams.values()] == [True, False]
 
 

@@ -4,6 +4,8 @@ import asyncio
 import os
 import signal
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,6 +19,7 @@ from kvorum.proxy.server.listeners import BoundSocket
 from kvorum.proxy.server.process import Control
 from kvorum.proxy.server.worker_context import WorkerContext
 from kvorum.proxy.settings.config import ProxyConfig
+from loadtest.harness.launcher import Port, server_environment
 from tests.proxy.command_line import config_of, started_configs
 
 __all__ = ["started_configs"]
@@ -132,3 +135,21 @@ def test_exiting_proxy_keeps_the_unix_socket_of_its_successor(tmp_path: Path) ->
         assert path.exists()
     listeners.unlink_socket(f"unix://{path}")
     assert not path.exists()
+
+
+@pytest.mark.live
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_stop_signal_during_the_start_removes_the_unix_socket(tmp_path, workers, number):
+    path = tmp_path / "metrics"
+    flags = [f"--metrics-addr=unix://{path}", f"--workers={workers}", f"--data-dir={tmp_path}"]
+    with Port() as own, Port() as member:
+        flags += [f"--listen-addr=127.0.0.1:{own.number}", f"--endpoints=127.0.0.1:{member.number}"]
+        command = [sys.executable, "-m", "kvorum", "grpc-proxy", "start", *flags]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=server_environment()) as proxy:
+            assert any("listening for gRPC" in line for line in proxy.stderr)
+            proxy.send_signal(number)
+            log = proxy.stderr.read()
+    assert "shutting down" in log and "Traceback" not in log
+    assert (proxy.returncode, path.exists()) == (-number, False)

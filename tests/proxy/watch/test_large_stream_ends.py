@@ -87,13 +87,17 @@ def test_watches_are_removed_and_get_their_progress_in_steps(cause):
     assert world.registry.watchers == (WATCHES if cause == "proxy stops" else 0)  # its exit removes them
 
 
+def end_each(world):
+    """As after a revocation, for which no stream may wait."""
+    for stream in list(world.fronts[0].service.deliveries.streams):
+        stream.end(*errors.NO_LEADER)
+        assert stream.wire.status == errors.NO_LEADER
+
+
 ABRUPT_CLOSES = {
     "proxy loses the leader": (proxy_world, lambda world: world.hub.on_leader_lost(errors.NO_LEADER)),
     "member loses the leader": (member_world, lambda world: world.fronts[0].service.close_leaderless()),
-    "operator changes": (
-        member_world,
-        lambda world: world.fronts[0].service.close_selected(lambda _peer: True, errors.NO_LEADER),
-    ),
+    "member ends the streams": (member_world, end_each),
 }
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeShare
 from kvorum.base.wire import server
-from kvorum.base.wire.grpc import client_connection, server_protocol
+from kvorum.base.wire.grpc import client_connection, server_connection, server_protocol
 from kvorum.base.wire.limits import ConnectionLimits
 from kvorum.node.apply import event_feed
 from kvorum.node.front.watch import deliveries, registrations, shared_streams
@@ -48,6 +48,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[Any, ...]], ...] = (
     ((hub,), "MAX_GROUP_WATCHES", (1, 3, 256)),
     ((requests,), "STEP_RESPONSES", (1, 2, 64)),
     ((server, server_protocol), "STEP_CONNECTIONS", (1, 16)),
+    ((server_connection,), "STEP_STREAMS", (1, 64)),
     ((front_stream,), "MIN_ANNOUNCED_WATCHES", (1,)),
     ((base_stream, hub, progress, stream, upstream_stream), "STEP_WATCHES", (1, 2, 256)),
     ((progress,), "SURVEY_WATCHES", (1, 2048)),

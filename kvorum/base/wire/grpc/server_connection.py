@@ -1,5 +1,6 @@
 """The server's side of one gRPC connection, without I/O: requests to handlers, replies to octets."""
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from operator import methodcaller
@@ -65,6 +66,9 @@ MAX_GZIP_BYTES: Final = 8 << 20
 _MAX_TENANT_GZIP_BYTES: Final = 256 << 10
 """A compressed message must be whole in memory, because its size precedes it. And compressing more than the second
 limit would delay other tenants by over a slice."""
+
+STEP_STREAMS: Final = 64
+"""A step ends this many streams of a tenant's connection, in about 30 us each."""
 
 RETIRE_GRACE_S: Final = 5.0
 """How long the endless streams of a retired connection wait for its other calls."""
@@ -141,32 +145,30 @@ class ServerConnection(Connection):
         self._fail(ProtocolViolation(ErrorCode.ENHANCE_YOUR_CALM, text))
 
     def deny(self, status: Status) -> None:
-        """Fails the open calls and all further ones. A write that may have been applied still gets its response."""
-        self.peer.session.denial = status
-        self._for_each_stream(self.streams.values(), partial(self._deny_stream, status))
+        """Fails the open calls and all further ones. A write that may have been applied still gets its response.
 
-    def _deny_stream(self, status: Status, stream: OpenStream) -> None:
-        if isinstance(stream, Http2Exchange):
-            stream.abort()
-        elif isinstance(stream, DiscardedRequest):
-            return
-        elif stream.queued_bytes or stream.tail == b"":
-            self.abort_response(stream, *status)
-        elif isinstance(stream, ServerStream):
-            stream.cancel(*status, CancelReason.DENIED)
-        elif not (stream.route.is_write and stream.remote_closed and stream.id not in self.windows.waiting):
-            stream.end(*status)
-            stream.notify_cancelled()
+        This takes one step, however many streams there are, so that none gets a later event."""
+        self.peer.session.denial = status
+        for stream in list(self.streams.values()):
+            if isinstance(stream, Http2Exchange):
+                stream.abort()
+            elif isinstance(stream, DiscardedRequest):
+                continue
+            elif stream.queued_bytes or stream.tail == b"":
+                self.abort_response(stream, *status)
+            elif isinstance(stream, ServerStream):
+                stream.cancel(*status, CancelReason.DENIED)
+            elif not (stream.route.is_write and stream.remote_closed and stream.id not in self.windows.waiting):
+                stream.end(*status)
+                stream.notify_cancelled()
 
     def cancel_denied_streams(self) -> None:
-        self._for_each_stream(self.streams.values(), self._cancel_if_denied)
-
-    def _cancel_if_denied(self, stream: OpenStream) -> None:
         denied = self.peer.session.denied_authorities
-        if isinstance(stream, ServerStream) and stream.head.authority in denied:
-            stream.cancel(*denied[stream.head.authority], CancelReason.DENIED)
-        elif isinstance(stream, Http2Exchange) and (field_value(stream.headers, b"host") or "") in denied:
-            stream.abort()
+        for stream in list(self.streams.values()):
+            if isinstance(stream, ServerStream) and stream.head.authority in denied:
+                stream.cancel(*denied[stream.head.authority], CancelReason.DENIED)
+            elif isinstance(stream, Http2Exchange) and (field_value(stream.headers, b"host") or "") in denied:
+                stream.abort()
 
     def abort_response(self, stream: UnaryCall | ServerStream, code: int, text: str) -> None:
         """Discards the rest of a response that has begun. The trailers keep it from looking complete."""
@@ -337,14 +339,20 @@ class ServerConnection(Connection):
     # Hooks of the base class.
 
     def _for_each_stream(self, streams: Iterable[OpenStream], action: Callable[[Any], None]) -> None:
-        """Takes a step of the tenant's time for each stream that is still open, because it may have very many."""
+        """Takes steps of the tenant's time, because it may have very many streams."""
         if self.time_share is None:
             super()._for_each_stream(streams, action)
-        elif streams := list(streams):
-            self.time_share.run(map(action, filter(self._is_open, streams)))
+        elif remaining := deque(streams):
+            self.time_share.call(partial(self._for_next_streams, self.time_share, remaining, action))
 
-    def _is_open(self, stream: OpenStream) -> bool:
-        return stream.id in self.streams
+    def _for_next_streams(self, share: TimeShare, remaining: deque[OpenStream], action: Callable[[Any], None]) -> None:
+        """One such step, which skips closed streams. The next follows the input of the tenant's other connections."""
+        for _ in range(min(STEP_STREAMS, len(remaining))):
+            stream = remaining.popleft()
+            if stream.id in self.streams:
+                action(stream)
+        if remaining:
+            share.call(partial(self._for_next_streams, share, remaining, action))
 
     def _charge_peer_reset(self, stream: Any) -> None:
         """Charges the flood budget for a rapid reset (CVE-2023-44487), which immediately follows its request and wastes

@@ -13,6 +13,7 @@ from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
+from kvorum.base.wire.grpc.server_connection import STEP_STREAMS
 from kvorum.base.wire.grpc.server_protocol import STEP_CONNECTIONS, TOO_MANY_CONNECTIONS, GrpcProtocol
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.http2 import frames
@@ -214,8 +215,6 @@ def retire(protocol):
 ENDS = {
     "loss": (lambda protocol: protocol.connection_lost(None), CancelReason.LOST),
     "violation": (lambda protocol: protocol.data_received(frames.window_update(0, 2**31 - 1)), CancelReason.LOST),
-    "denial": (lambda protocol: protocol.deny(errors.PERMISSION_DENIED), CancelReason.DENIED),
-    "denied authority": (deny_authority, CancelReason.DENIED),
     "retirement": (retire, CancelReason.RETIRED),
 }
 
@@ -224,12 +223,32 @@ ENDS = {
 def test_many_streams_of_a_connection_end_in_slices_and_once_each(cause):
     def check(server, state):
         end, reason = ENDS[cause]
-        peer = open_streams(server, state, "noisy", 100)
+        peer = open_streams(server, state, "noisy", 300)
         end(peer.protocol)
         peer.protocol.connection.on_connection_lost("closed")
-        assert max(run_slices(state)) <= 11
-        assert state.handled == [reason] * 100
+        assert max(run_slices(state)) == STEP_STREAMS
+        assert state.handled == [reason] * 300
         assert not peer.protocol.connection.streams
+
+    serve(check)
+
+
+def test_other_connection_of_the_tenant_is_served_while_many_streams_end():
+    def check(server, state):
+        leaving, staying = open_streams(server, state, "noisy", 300), Peer(server, "noisy")
+        leaving.protocol.connection_lost(None)
+        staying.send(b"renewal")
+        run_slices(state)
+        assert state.handled.index(b"renewal") <= 2 * STEP_STREAMS
+
+    serve(check)
+
+
+@pytest.mark.parametrize("deny", [lambda protocol: protocol.deny(errors.PERMISSION_DENIED), deny_authority])
+def test_denial_ends_all_streams_at_once_so_that_none_gets_a_later_event(deny):
+    def check(server, state):
+        deny(open_streams(server, state, "noisy", 300).protocol)
+        assert state.handled == [CancelReason.DENIED] * 300
 
     serve(check)
 
