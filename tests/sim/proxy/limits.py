@@ -45,10 +45,6 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[Any, ...]], ...] = (
     ((session,), "BUSY_BYTES", (16 << 10, 64 << 10)),
     ((hub,), "RETAIN_S", (0.5, 0.5, 15.0)),
     ((hub,), "MAX_SESSION_WATCHES", (1, 3, 2048)),
-    ((hub,), "MAX_GROUP_WATCHES", (1, 3, 256)),
-    ((requests,), "STEP_RESPONSES", (1, 2, 64)),
-    ((server, server_protocol), "STEP_CONNECTIONS", (1, 16)),
-    ((server_connection,), "STEP_STREAMS", (1, 64)),
     ((front_stream,), "MIN_ANNOUNCED_WATCHES", (1,)),
     ((base_stream, hub, progress, stream, upstream_stream), "STEP_WATCHES", (1, 2, 256)),
     ((progress,), "SURVEY_WATCHES", (1, 2048)),
@@ -59,8 +55,13 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[Any, ...]], ...] = (
     ((registrations,), "MAX_QUEUED_BYTES", (128 << 10,)),
     ((session,), "QUIET_S", (0.5, 3.0)),
     ((encoding,), "MIN_BATCH_RENEWALS", (1, 1, 2)),  # few of a simulation's renewals coincide
+    ((hub,), "MAX_GROUP_WATCHES", (2, 256, 256)),  # small groups hide the faults of shared watches
+    ((requests,), "STEP_RESPONSES", (1, 2, 64)),
+    ((server, server_protocol), "STEP_CONNECTIONS", (1, 16)),
+    ((server_connection,), "STEP_STREAMS", (1, 64)),
 )
-"""The objects that have a constant, its name, and the values to choose from."""
+"""The objects that have a constant, its name, and the values to choose from. Add new ones at the end, so that
+each seed keeps its other values."""
 
 
 def small_limits(random: Random) -> list[tuple[Any, str, Any]]:
