@@ -233,7 +233,7 @@ class GrpcProtocol(asyncio.Protocol):
             connection.shared.pool.output.track(self, connection.queued_bytes)
         if self._pauses and Pause.MEMORY in self._pauses and not self._lacks_memory():
             self._end_pause(Pause.MEMORY)
-        if connection.ready_streams and connection.has_more_output:
+        if connection.ready_streams and connection.has_more_output and not connection.closed:
             asyncio.get_running_loop().call_soon(partial(self._call_in_turn, self._continue_writing))
         elif connection.closed or (connection.keepalive.final_stream_id is not None and connection.drained):
             self._close_with_linger()
