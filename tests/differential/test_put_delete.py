@@ -6,6 +6,7 @@ from kvorum import errors
 from kvorum.errors import Status
 from kvorum.pb.mvcc_pb2 import KeyValue
 from kvorum.pb.rpc_pb2 import DeleteRangeRequest, LeaseTimeToLiveRequest, PutRequest
+from tests.differential.routes import KEYSPACE
 from tests.differential.side import Side, wait_events
 
 pytestmark = pytest.mark.live
@@ -92,7 +93,12 @@ def test_PU8_empty_value_is_accepted(api: Side) -> None:
     assert api.get("a").kvs[0].value == b""
 
 
-def test_PU9_100_kb_key_is_accepted(api: Side) -> None:
+def test_PU9_100_kb_key_is_accepted_except_in_a_named_keyspace(api: Side, route: str) -> None:
+    if route == KEYSPACE:
+        with pytest.raises(errors.ApiError, match="the key is too long"):
+            api.put("k" * 100_000, b"1")
+        assert not api.get("k" * 100_000).kvs
+        return
     api.put("k" * 100_000, b"1")
     assert api.get("k" * 100_000).kvs[0].value == b"1"
     api.delete("k" * 100_000)
