@@ -289,8 +289,10 @@ class WatchHub:
         for group in reversed(groups):
             if group.size < MAX_GROUP_WATCHES:
                 return group
-        groups.append(self._add_group(spec._replace(part=next(self._parts)), tenant))
-        return groups[-1]
+        further_spec = spec._replace(part=next(self._parts))
+        group = self._add_group(further_spec, tenant)
+        groups.append(group)
+        return group
 
     def _add_group(self, spec: Spec, tenant: Hashable | None) -> Group:
         group = self.groups[spec] = Group(self, spec, self.pools.events.share_of(tenant))

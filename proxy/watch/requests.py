@@ -38,7 +38,7 @@ MAX_BATCH_REQUESTS: Final = 2000
 """Creates and cancels that share one round trip to the member."""
 MAX_RANGES: Final = 1000
 STEP_RESPONSES: Final = 64
-"""A step responds to this many. A create of a new range takes 20 to 50 us."""
+"""A step responds to this many requests. A create of a new range takes 20 to 50 us."""
 RANGES_PER_TXN: Final = 100
 """Below the 128 operations that a member allows by default."""
 

@@ -339,14 +339,15 @@ class ServerConnection(Connection):
     # Hooks of the base class.
 
     def _for_each_stream(self, streams: Iterable[OpenStream], action: Callable[[Any], None]) -> None:
-        """Takes steps of the tenant's time, because it may have very many streams."""
+        """Runs the action for each stream in steps of the tenant's time, because there may be very many."""
         if self.time_share is None:
             super()._for_each_stream(streams, action)
         elif remaining := deque(streams):
             self.time_share.call(partial(self._for_next_streams, self.time_share, remaining, action))
 
     def _for_next_streams(self, share: TimeShare, remaining: deque[OpenStream], action: Callable[[Any], None]) -> None:
-        """One such step, which skips closed streams. The next follows the input of the tenant's other connections."""
+        """Runs the action for the next streams that are still open. The rest are queued again, so that the input of
+        the tenant's other connections comes first."""
         for _ in range(min(STEP_STREAMS, len(remaining))):
             stream = remaining.popleft()
             if stream.id in self.streams:

@@ -198,7 +198,7 @@ class GrpcProtocol(asyncio.Protocol):
         """Closes the connection in its tenant's time, because a fleet may leave at once."""
         if not self._server.has_tenants:
             return False
-        self._call_in_turn(self._transport.close)
+        self._call_in_share(self._transport.close)
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -234,7 +234,7 @@ class GrpcProtocol(asyncio.Protocol):
         if self._pauses and Pause.MEMORY in self._pauses and not self._lacks_memory():
             self._end_pause(Pause.MEMORY)
         if connection.ready_streams and connection.has_more_output and not connection.closed:
-            asyncio.get_running_loop().call_soon(partial(self._call_in_turn, self._continue_writing))
+            asyncio.get_running_loop().call_soon(partial(self._call_in_share, self._continue_writing))
         elif connection.closed or (connection.keepalive.final_stream_id is not None and connection.drained):
             self._close_with_linger()
 
@@ -251,7 +251,7 @@ class GrpcProtocol(asyncio.Protocol):
         elif (quiet_until := self.connection.quiet_until(now)) > now + TICK_S:
             self._server.suspend_ticks(self, quiet_until)
         if self.connection.dirty:  # its output may be waiting for its tenant's time
-            self._call_in_turn(self.write)
+            self._call_in_share(self.write)
         else:
             self.write()
 
@@ -321,7 +321,7 @@ class GrpcProtocol(asyncio.Protocol):
         else:
             self.connection.abort_response(stream, *error)
 
-    def _call_in_turn(self, callback: Callable[[], None]) -> None:
+    def _call_in_share(self, callback: Callable[[], None]) -> None:
         """Calls it in the time of the connection's tenant, or at once if the server has no tenants."""
         share = self.connection.time_share
         if share is not None and self._server.has_tenants:
