@@ -156,8 +156,7 @@ def test_only_a_replay_of_every_keyspace_passes(exit_code, output, errors, expec
     assert read_result(exit_code, output, errors) == expected
 
 
-@pytest.mark.live
-@pytest.mark.slow
+@pytest.mark.timed  # A verification has the lowest priority, so it gets almost no CPU beside the parallel stages.
 def test_status_shows_a_real_verification_and_its_damage(tmp_path):
     location = tmp_path / "backup"
     (tmp_path / "keys").write_text(os.urandom(32).hex())
