@@ -6,6 +6,7 @@ hundred keys take about 100 MiB.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Protocol
@@ -175,7 +176,7 @@ class Cohort:
         pieces = reply.pieces
         id_field: bytes | None = None
         framed = b""
-        members = self.members
+        members: Mapping[CohortMember, Ids] = self.members
         if (
             len(members) >= MIN_BATCH_STREAMS
             and self.group.hub.bursts.begin_fan_out()

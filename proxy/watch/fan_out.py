@@ -18,6 +18,10 @@ if TYPE_CHECKING:
 QUIET_ITERATIONS: Final = 16
 """A direct write saves about a tenth of a write, and adds a whole one if another event follows in its iteration."""
 
+MAX_DIRECT_STREAMS: Final = 512
+"""Where there are tenants, the events of a larger cohort are buffered. Its direct writes would be one long step,
+whereas the server writes buffered output in each tenant's time."""
+
 
 class BurstDetector:
     """Predicts whether a fan-out is the only one of its event loop iteration. The proxy gets a burst's events one by
@@ -47,9 +51,10 @@ class BurstDetector:
 class FanOut:
     """A cohort's streams in flat lists, each of which gets the same frame. Valid until its membership changes."""
 
-    __slots__ = ("_buffered", "_lists")
+    __slots__ = ("_buffered", "_lists", "_members")
 
     def __init__(self, members: Mapping[CohortMember, Ids]) -> None:
+        self._members = members
         self._lists: dict[tuple[bytes, int, Route], tuple[list[CohortMember], list[ServerStream]]] = {}
         self._buffered: dict[CohortMember, Ids] = {}
         """Other kinds of stream, and those whose connection gets several responses, which should share a write."""
@@ -74,8 +79,10 @@ class FanOut:
             else:  # a list for each watch ID would take more memory than the watches
                 self._buffered.update(dict.fromkeys(streams, key[0]))
 
-    def write(self, reply: Reply) -> dict[CohortMember, Ids]:
+    def write(self, reply: Reply) -> Mapping[CohortMember, Ids]:
         """Returns the watches that need the normal send path."""
+        if self._would_delay_tenants():
+            return self._members
         unwritten = self._buffered.copy()
         for (id_field, _, _), (streams, wires) in self._lists.items():
             for index in write_each(wires, reply.framed(id_field), reply.pieces):
@@ -83,3 +90,9 @@ class FanOut:
             connection = wires[0].connection
             connection.wake(connection)  # only its server's next flush allows further direct writes
         return unwritten
+
+    def _would_delay_tenants(self) -> bool:
+        if len(self._members) - len(self._buffered) <= MAX_DIRECT_STREAMS:
+            return False
+        _, wires = next(iter(self._lists.values()))
+        return wires[0].connection.shared.has_tenants()

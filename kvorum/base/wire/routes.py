@@ -221,6 +221,7 @@ class ServerShared:
         "clock",
         "deadlines",
         "flush_count",
+        "has_tenants",
         "http",
         "limits",
         "max_single_frame_message",
@@ -255,6 +256,8 @@ class ServerShared:
         self.sent_bytes = 0
         self.flush_count = 0
         """Incremented each time the connections' output is flushed."""
+        self.has_tenants: Callable[[], bool] = lambda: False
+        """See `Server.has_tenants`."""
         self.routes: dict[str, Route] = {path: UnaryRoute(path, handler) for path, handler in unary.items()}
         self.routes.update({path: StreamRoute(path, open_stream) for path, open_stream in streams.items()})
         self.services = {route.service for route in self.routes.values()}

@@ -77,6 +77,7 @@ class Server:
         self._loop = asyncio.get_running_loop()
         pool = pool or MemoryPool(self._loop.call_later, self._loop.time, is_limited=False)
         self._shared = ServerShared(dict(unary), dict(streams), self.limits, pool, http2, request_context)
+        self._shared.has_tenants = lambda: self.has_tenants
         self._dirty: list[GrpcProtocol] = []
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()

@@ -17,7 +17,7 @@ from kvorum.base.wire.server import Server
 from kvorum.base.wire.transport.socket_transport import SocketTransport
 from kvorum.errors import PERMISSION_DENIED
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchCreateRequest, WatchRequest
-from kvorum.proxy.watch import cohort
+from kvorum.proxy.watch import cohort, fan_out
 from kvorum.proxy.watch.fan_out import QUIET_ITERATIONS
 from tests.kvorum.base.wire.peer import Peer, data, message, request_fields, split
 from tests.proxy.watch.assembly import ProxyWorld
@@ -184,6 +184,21 @@ def test_bursts_share_writes_and_later_single_events_are_direct_again(monkeypatc
     assert fleet.direct_writes == CLIENTS
     fleet.put()
     assert fleet.direct_writes == 2 * CLIENTS
+
+
+@pytest.mark.parametrize(
+    ("has_tenants", "max_streams", "direct_writes"),
+    [(False, CLIENTS - 1, CLIENTS), (True, CLIENTS, CLIENTS), (True, CLIENTS - 1, 0)],
+)
+def test_large_cohort_is_buffered_only_where_there_are_tenants(monkeypatch, has_tenants, max_streams, direct_writes):
+    monkeypatch.setattr(fan_out, "MAX_DIRECT_STREAMS", max_streams)
+    fleet = Fleet(monkeypatch)
+    fleet.server.tenant_input = SimpleNamespace(has_tenants=has_tenants)
+    for client in fleet.clients:
+        client.writes.clear()
+    fleet.put()
+    assert fleet.direct_writes == direct_writes
+    assert [len(client.writes) for client in fleet.clients] == [1] * CLIENTS
 
 
 def test_stream_that_joins_gets_later_events_and_one_that_leaves_is_released(monkeypatch):

@@ -233,6 +233,22 @@ def test_many_streams_of_a_connection_end_in_slices_and_once_each(cause):
     serve(check)
 
 
+def test_failed_connection_closes_without_sending_the_output_that_its_ending_streams_have_queued():
+    def check(server, state):
+        peer = open_streams(server, state, "noisy", 300)
+        peer.write_eof, peer.close = Mock(), Mock()
+        peer.protocol.data_received(frames.settings({frames.INITIAL_WINDOW_SIZE: 1 << 30}))
+        peer.protocol.data_received(frames.window_update(0, 1 << 30))
+        for stream in peer.protocol.connection.streams.values():
+            stream.send(bytes(server.limits.turn_bytes // 10))
+        assert peer.protocol.connection.ready_streams
+        peer.protocol.data_received(frames.window_update(0, 2**31 - 1))
+        assert peer.protocol.connection.streams, "some have yet to end"
+        assert peer.write_eof.called or peer.close.called
+
+    serve(check)
+
+
 def test_other_connection_of_the_tenant_is_served_while_many_streams_end():
     def check(server, state):
         leaving, staying = open_streams(server, state, "noisy", 300), Peer(server, "noisy")
