@@ -428,8 +428,6 @@ ROWS: dict[str, Row] = {
     "lease-lists": Row(lease_lists),
     "nested-txns": Row(nested_txns),
     "large-puts": Row(large_puts),
-    "default-fleet-events": Row(partial(watched_by_fleet, value_bytes=100), DEFAULT),
-    "default-fleet-large-events": Row(partial(watched_by_fleet, value_bytes=50_000), DEFAULT),
     "default-flood": Row(put_flood, DEFAULT),
     "default-delete": Row(delete, DEFAULT),
 }

@@ -141,7 +141,9 @@ class Group:
         self, stream: CohortMember, id_field: bytes, start: int, revision: int, *, may_be_compacted: bool
     ) -> None:
         """Adds a watch that a member has just authorized at `revision`. The caller has acquired the group."""
-        if self._users > 1 or 0 < start <= revision:
+        if self.hub.is_full(self):
+            self.hub.end_retention(self)  # the next group needs the memory, for the same events
+        elif self._users > 1 or 0 < start <= revision:
             self._holds += not self._is_retained
             self._is_retained = True
             self.hub.retain(self)
@@ -209,7 +211,7 @@ class Group:
     def _resume_waiting(self) -> None:
         waiting, self._waiting = self._waiting, {}
         for stream in waiting:
-            stream.resume()
+            self.hub.resume_later(stream)
 
     def ensure_upstream(self, stream: CohortMember) -> None:
         """Opens the shared watch with this subscriber's credentials, unless it is open."""

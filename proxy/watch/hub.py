@@ -51,9 +51,9 @@ MAX_SESSIONS: Final = 256
 MAX_SESSION_WATCHES: Final = 2048
 """Further watches get another upstream stream. A member pauses, resumes and probes all watches of one in a step."""
 
-MAX_GROUP_WATCHES: Final = 256
-"""In a named keyspace, further watches of a range get another group. An event is written to a group's watches in one
-step, which takes 10 to 60 us for each connection."""
+MAX_GROUP_WATCHES: Final = 2048
+"""In a named keyspace, further watches of a range get another group. An event is queued for a group's watches in one
+step, which takes 2 to 10 us for each. Smaller groups would cost more, because each reads and buffers the history."""
 
 
 def _for_each[T](items: list[T], action: Callable[[T], None]) -> Steps:
@@ -278,16 +278,19 @@ class WatchHub:
         group = self.groups.get(spec)
         if group is None:
             group = self._add_group(spec, tenant)
-        elif self._is_named_keyspace and group.size >= MAX_GROUP_WATCHES:
+        elif self.is_full(group):
             group = self._further_group(spec, tenant)
         group.acquire()
         return group
+
+    def is_full(self, group: Group) -> bool:
+        return self._is_named_keyspace and group.size >= MAX_GROUP_WATCHES
 
     def _further_group(self, spec: Spec, tenant: Hashable | None) -> Group:
         """Finds or creates a group for a spec whose first group is full. The newest is the most likely to have room."""
         groups = self._further_groups.setdefault(spec, [])
         for group in reversed(groups):
-            if group.size < MAX_GROUP_WATCHES:
+            if not self.is_full(group):
                 return group
         further_spec = spec._replace(part=next(self._parts))
         group = self._add_group(further_spec, tenant)
@@ -324,6 +327,12 @@ class WatchHub:
         if self._sweep_timer is None:
             self._sweep_timer = self.call_later(RETAIN_S, self._sweep)
 
+    def end_retention(self, group: Group) -> None:
+        """Lets the group free its buffer, if it is retained."""
+        if group in self._retained:
+            del self._retained[group]
+            group.end_retention()
+
     def _sweep(self) -> None:
         self._sweep_timer = self.call_later(RETAIN_S, self._sweep)
         self.time_share.run(self._sweep_steps())
@@ -332,9 +341,8 @@ class WatchHub:
         for group in list(self._retained):
             if self._retained.get(group):
                 self._retained[group] = False
-            elif group in self._retained:
-                del self._retained[group]
-                group.end_retention()
+            else:
+                self.end_retention(group)
             yield
         self._stop_sweeps_if_idle()
 

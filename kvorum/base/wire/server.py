@@ -16,7 +16,8 @@ from weakref import WeakSet
 from kvorum.base.wire.accepted_protocol import AcceptedProtocol
 from kvorum.base.wire.admission.pool import MemoryPool
 from kvorum.base.wire.grpc.server_connection import ServerConnection
-from kvorum.base.wire.grpc.server_protocol import STEP_CONNECTIONS, TICK_S, GrpcProtocol, write_in_steps
+from kvorum.base.wire.grpc.server_protocol import TICK_S, GrpcProtocol
+from kvorum.base.wire.grpc.stepped_writes import STEP_CONNECTIONS, write_in_steps
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.http1.connection import Http1Connection, Http1Handler
 from kvorum.base.wire.http2.exchange import Http2Handler
@@ -177,7 +178,7 @@ class Server:
         if dirty:
             self._dirty = []
             if len(dirty) > STEP_CONNECTIONS and self.has_tenants:
-                write_in_steps(dirty)
+                write_in_steps(dirty, self._shared.pool.output)
             else:
                 for protocol in dirty:
                     protocol.write()

@@ -60,6 +60,18 @@ def test_further_groups_outlast_the_first_and_leave_nothing_behind():
     assert not (world.hub.groups or world.hub._further_groups or world.registry.watchers)
 
 
+def test_only_the_group_that_takes_new_watches_retains_the_history():
+    world = proxy_world(is_named_keyspace=True)
+    first = world.put(b"key")
+    for _ in range(CLIENTS):
+        client = world.open()
+        client.create(b"key", start_revision=first)
+        world.run()
+        assert revisions(client.take()) == [first]
+    retaining = [group.size for group in world.hub.groups.values() if group.buffer.has_events_from(first)]
+    assert retaining == [CLIENTS % GROUP_WATCHES]
+
+
 def test_watches_of_one_stream_in_several_groups_catch_up_and_report_progress():
     world = proxy_world(is_named_keyspace=True)
     first = world.put(b"key")
@@ -74,6 +86,29 @@ def test_watches_of_one_stream_in_several_groups_catch_up_and_report_progress():
     client.progress()
     world.pass_time(1)
     assert [reply.header.revision for reply in client.take()] == [second]
+
+
+def test_watches_that_wait_for_a_catch_up_resume_in_steps():
+    world = proxy_world()
+    first, second = world.put(b"key"), world.put(b"key")
+    world.open().create(b"key", start_revision=first)
+    clients = [world.open() for _ in range(CLIENTS)]
+    for client in clients:
+        client.create(b"key", start_revision=second)
+    while not all(client.buffer for client in clients):
+        world.step_soon()
+        world.upstream.step_calls()
+    assert [[reply.created for reply in client.take()] for client in clients] == [[True]] * CLIENTS
+    served = [0]
+    for _ in range(5 * CLIENTS):
+        for upstream in list(world.upstream.streams):
+            upstream.step_requests()
+            world.member.run_member_only()
+            upstream.step_replies()
+        world.step_soon()
+        served.append(sum(bool(client.buffer) for client in clients))
+    assert max(after - before for before, after in pairwise(served)) == 1
+    assert [revisions(client.take()) for client in clients] == [[second]] * CLIENTS
 
 
 def send_creates(world, count):

@@ -8,7 +8,7 @@ from typing import Any
 from kvorum.base.runtime.memory import shares
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeShare
 from kvorum.base.wire import server
-from kvorum.base.wire.grpc import client_connection, server_connection, server_protocol
+from kvorum.base.wire.grpc import client_connection, server_connection, stepped_writes
 from kvorum.base.wire.limits import ConnectionLimits
 from kvorum.node.apply import event_feed
 from kvorum.node.front.watch import deliveries, registrations, shared_streams
@@ -55,9 +55,9 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[Any, ...]], ...] = (
     ((registrations,), "MAX_QUEUED_BYTES", (128 << 10,)),
     ((session,), "QUIET_S", (0.5, 3.0)),
     ((encoding,), "MIN_BATCH_RENEWALS", (1, 1, 2)),  # few of a simulation's renewals coincide
-    ((hub,), "MAX_GROUP_WATCHES", (2, 256, 256)),  # small groups hide the faults of shared watches
+    ((hub,), "MAX_GROUP_WATCHES", (2, 2048, 2048)),  # small groups hide the faults of shared watches
     ((requests,), "STEP_RESPONSES", (1, 2, 64)),
-    ((server, server_protocol), "STEP_CONNECTIONS", (1, 16)),
+    ((server, stepped_writes), "STEP_CONNECTIONS", (1, 16)),
     ((server_connection,), "STEP_STREAMS", (1, 64)),
 )
 """The objects that have a constant, its name, and the values to choose from. Add new ones at the end, so that

@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from enum import IntEnum, auto
 from functools import partial
-from itertools import batched
 from typing import TYPE_CHECKING, Any
 
-from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.wire.admission.output import Backlog
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.admission.shedding import BACKLOG_READ_BYTES
@@ -37,9 +34,6 @@ MAX_PAUSE_S = 4.0
 
 TICK_S = 1.0
 """The interval at which a server checks the timeouts of its connections."""
-
-STEP_CONNECTIONS = 16
-"""Where there are tenants, a step writes to this many connections, in 10 to 300 us each."""
 
 _LINGER_S = 2.0  # for the peer to read the final frames before the socket closes
 _DRAINED_LINGER_S = 30.0  # the last responses of a drained connection may still be on their way to a slow client
@@ -234,7 +228,7 @@ class GrpcProtocol(asyncio.Protocol):
         if self._pauses and Pause.MEMORY in self._pauses and not self._lacks_memory():
             self._end_pause(Pause.MEMORY)
         if connection.ready_streams and connection.has_more_output and not connection.closed:
-            asyncio.get_running_loop().call_soon(partial(self._call_in_share, self._continue_writing))
+            asyncio.get_running_loop().call_soon(self._continue_writing)
         elif connection.closed or (connection.keepalive.final_stream_id is not None and connection.drained):
             self._close_with_linger()
 
@@ -361,20 +355,3 @@ class GrpcProtocol(asyncio.Protocol):
                 self._transport.write_eof()
             else:  # there is nothing to lose
                 self._transport.close()
-
-
-def write_in_steps(protocols: list[GrpcProtocol]) -> None:
-    """Writes the output of many connections, each in its tenant's time, so that a fleet delays no other tenant."""
-    by_share = defaultdict[TimeShare | None, list[GrpcProtocol]](list)
-    for protocol in protocols:
-        by_share[protocol.connection.time_share].append(protocol)
-    for share, own in by_share.items():
-        if share is None:
-            _write_each(own)
-        else:
-            share.run(map(_write_each, batched(own, STEP_CONNECTIONS, strict=False)))
-
-
-def _write_each(protocols: Iterable[GrpcProtocol]) -> None:
-    for protocol in protocols:
-        protocol.write()

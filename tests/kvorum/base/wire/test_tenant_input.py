@@ -10,16 +10,20 @@ import pytest
 
 from kvorum import errors
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
+from kvorum.base.wire.admission.accounts import RESPONSES
+from kvorum.base.wire.admission.output import IDLE_SWEEP_S
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.grpc.server_connection import STEP_STREAMS
-from kvorum.base.wire.grpc.server_protocol import STEP_CONNECTIONS, TOO_MANY_CONNECTIONS, GrpcProtocol
+from kvorum.base.wire.grpc.server_protocol import TOO_MANY_CONNECTIONS, GrpcProtocol
+from kvorum.base.wire.grpc.stepped_writes import STEP_CONNECTIONS
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.base.wire.http2 import frames
 from kvorum.base.wire.limits import ClientLimits
 from kvorum.base.wire.routes import CancelReason
 from kvorum.base.wire.server import Server
+from tests.fakes import Clock, pool_on
 
 PATH, STREAM = "/test.Service/Method", "/test.Service/Stream"
 
@@ -61,7 +65,7 @@ class Peer:
         return lambda *_args, **_options: None
 
 
-def serve(check, respond=lambda message: message):
+def serve(check, respond=lambda message: message, pool=None):
     """Each request takes a tenth of a slice."""
     state = SimpleNamespace(time=0.0, soon=[], handled=[], violations=[])
 
@@ -79,6 +83,7 @@ def serve(check, respond=lambda message: message):
             unary={PATH: handle},
             streams={STREAM: open_stream},
             on_violation=lambda _, text: state.violations.append(text),
+            pool=pool,
         )
         server.tenant_input = TenantInput(
             TimeSlices(state.soon.append, lambda: state.time), lambda connection: connection.peer.caller, lambda _: 2
@@ -278,6 +283,9 @@ class SlowPeer(Peer):
         super().write(data)
         self.close()
 
+    def writelines(self, pieces):
+        self.write(b"".join(pieces))
+
     def close(self):
         if self.state is not None:
             self.state.time += SLICE_S / 100
@@ -322,6 +330,35 @@ def test_quiet_tenant_gets_its_output_before_most_of_a_fleet(has_tick):
         assert len(state.handled) == 501
 
     serve(check)
+
+
+@pytest.mark.parametrize("size_bytes", [10_000, 200_000], ids=["within the window", "beyond the window"])
+def test_output_that_waits_for_its_write_stays_charged_to_the_pool_across_sweeps(size_bytes):
+    def check(server, state):
+        fleet = connect_fleet(server, state, "noisy", 300)
+        for peer in fleet:
+            peer.protocol.connection.gate.account = pool.ledger.new_account()
+            peer.client.start(ClientStream(STREAM, (), None, Mock()), 0.0)
+            peer.send()
+        run_slices(state)
+        state.handled.clear()
+        for peer in fleet:
+            peer.protocol.connection.streams[1].send(bytes(size_bytes))
+        server.flush()
+        waiting = [peer for peer in fleet if peer not in state.handled]
+        assert len(waiting) > 100
+        clock.advance(2 * IDLE_SWEEP_S)
+        assert pool.ledger.by_purpose[RESPONSES] >= len(waiting) * size_bytes
+        run_slices(state)
+        for peer in fleet:
+            peer.protocol.connection_lost(None)
+        run_slices(state)
+        clock.advance(2 * IDLE_SWEEP_S)
+        assert pool.ledger.by_purpose[RESPONSES] == 0
+
+    clock = Clock()
+    pool = pool_on(clock)
+    serve(check, pool=pool)
 
 
 def test_fleet_that_leaves_is_closed_in_slices():
