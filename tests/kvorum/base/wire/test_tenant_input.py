@@ -332,6 +332,7 @@ def test_quiet_tenant_gets_its_output_before_most_of_a_fleet(has_tick):
     serve(check)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [10_000, 200_000], ids=["within the window", "beyond the window"])
 def test_output_that_waits_for_its_write_stays_charged_to_the_pool_across_sweeps(size_bytes):
     def check(server, state):
@@ -343,7 +344,9 @@ def test_output_that_waits_for_its_write_stays_charged_to_the_pool_across_sweeps
         run_slices(state)
         state.handled.clear()
         for peer in fleet:
-            peer.protocol.connection.streams[1].send(bytes(size_bytes))
+            stream = peer.protocol.connection.streams[1]
+            stream.handler = Mock()
+            stream.send(bytes(size_bytes))
         server.flush()
         waiting = [peer for peer in fleet if peer not in state.handled]
         assert len(waiting) > 100
