@@ -51,9 +51,9 @@ MAX_SESSIONS: Final = 256
 MAX_SESSION_WATCHES: Final = 2048
 """Further watches get another upstream stream. A member pauses, resumes and probes all watches of one in a step."""
 
-MAX_GROUP_WATCHES: Final = 2048
+MAX_GROUP_WATCHES: Final = 1024
 """In a named keyspace, further watches of a range get another group. An event is queued for a group's watches in one
-step, which takes 2 to 10 us for each. Smaller groups would cost more, because each reads and buffers the history."""
+step, which takes 2 to 15 us for each. Smaller groups would cost more, because each reads and buffers the history."""
 
 
 def _for_each[T](items: list[T], action: Callable[[T], None]) -> Steps:

@@ -55,7 +55,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[Any, ...]], ...] = (
     ((registrations,), "MAX_QUEUED_BYTES", (128 << 10,)),
     ((session,), "QUIET_S", (0.5, 3.0)),
     ((encoding,), "MIN_BATCH_RENEWALS", (1, 1, 2)),  # few of a simulation's renewals coincide
-    ((hub,), "MAX_GROUP_WATCHES", (2, 2048, 2048)),  # small groups hide the faults of shared watches
+    ((hub,), "MAX_GROUP_WATCHES", (2, 1024, 1024)),  # small groups hide the faults of shared watches
     ((requests,), "STEP_RESPONSES", (1, 2, 64)),
     ((server, stepped_writes), "STEP_CONNECTIONS", (1, 16)),
     ((server_connection,), "STEP_STREAMS", (1, 64)),
