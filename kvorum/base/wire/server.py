@@ -11,7 +11,7 @@ import asyncio
 import time
 from collections.abc import Callable, Iterable, Mapping
 from math import ceil
-from weakref import WeakSet
+from weakref import WeakSet, proxy
 
 from kvorum.base.wire.accepted_protocol import AcceptedProtocol
 from kvorum.base.wire.admission.pool import MemoryPool
@@ -78,7 +78,8 @@ class Server:
         self._loop = asyncio.get_running_loop()
         pool = pool or MemoryPool(self._loop.call_later, self._loop.time, is_limited=False)
         self._shared = ServerShared(dict(unary), dict(streams), self.limits, pool, http2, request_context)
-        self._shared.has_tenants = lambda: self.has_tenants
+        weak_self = proxy(self)  # a strong reference would be a cycle
+        self._shared.has_tenants = lambda: weak_self.has_tenants
         self._dirty: list[GrpcProtocol] = []
         self._flush_scheduled = False
         self._protocols: set[ServedProtocol] = set()
