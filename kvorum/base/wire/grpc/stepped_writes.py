@@ -14,7 +14,7 @@ STEP_CONNECTIONS: Final = 16
 
 
 def write_in_steps(protocols: list[GrpcProtocol], output: Output) -> None:
-    """Writes at once only for the connections without a tenant."""
+    """Writes each tenant's connections in steps of its time, and those without a tenant at once."""
     by_share = defaultdict[TimeShare | None, list[GrpcProtocol]](list)
     for protocol in protocols:
         by_share[protocol.connection.time_share].append(protocol)
