@@ -55,6 +55,10 @@ class Delivery:
         waited_s = self._now() - self._waiting_since
         return self.applied_index < self.released_index and waited_s >= max(timeout_s, MIN_TIMEOUT_S)
 
+    def is_delivered(self, index: int) -> bool:
+        """Whether apply has been sent the entry at `index`, or will be sent no further entry."""
+        return self._stopped or self._sent_index >= index
+
     def deliver(self, entries: list[Entry]) -> None:
         """Delivers the next entries, which are committed and durable locally."""
         if self.applied_index == self.released_index:

@@ -38,6 +38,7 @@ from kvorum.node.raft.capability_gate import CapabilityGate
 from kvorum.node.raft.core import APPEND_THREAD, NO_MEMBER, PeerNotFound, ProposalDropped, RawNode
 from kvorum.node.raft.core.messages import DATA, TYPE, Entry, EntryType, Message, MessageType, Snapshot
 from kvorum.node.raft.delivery import Delivery
+from kvorum.node.raft.departure import Departure
 from kvorum.node.raft.forwarding import JOIN_KINDS, Forwarder
 from kvorum.node.raft.host import HostRuntime, HostStorage, JoinHost
 from kvorum.node.raft.joining import Joining
@@ -103,7 +104,10 @@ class Driver:
         self._delivery = delivery = Delivery(links, log, now, indexes)
         self._forwarder = forwarder = Forwarder(member_id, incarnation, fronts, links, transport, delivery, logger)
         self._leadership = leadership = Leadership(self._read_context, config, links, fronts, now, logger)
-        reconfiguration = Reconfiguration(member_id, config, remotes, transport, leadership, forwarder, now, logger)
+        self._departure = departure = Departure(now, delivery.is_delivered, config.request_timeout_s)
+        reconfiguration = Reconfiguration(
+            member_id, config, remotes, transport, leadership, forwarder, departure, now, logger
+        )
         self._reconfiguration = reconfiguration
         self._stall_detector = StallDetector(
             config, delivery, indexes, writer, log, reconfiguration, forwarder, now, logger
@@ -318,7 +322,10 @@ class Driver:
 
     def on_removed(self) -> None:
         """A peer reports that this member was removed; the entry itself may never arrive."""
-        if self._reconfiguration.confirm_removal() or self._lifecycle.active_node is None:
+        node = self._lifecycle.active_node
+        if node is not None:
+            self._departure.on_reported(node.commit)
+        if node is None or self._reconfiguration.should_exit:
             self._lifecycle.on_removed()
 
     def on_moved(self) -> None:

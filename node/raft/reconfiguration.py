@@ -32,14 +32,12 @@ from kvorum.node.raft.core import (
     decode_change,
     encode_change,
 )
+from kvorum.node.raft.departure import Departure
 from kvorum.node.raft.forwarding import Forwarder
 from kvorum.node.raft.leadership import Leadership
 from kvorum.node.raft.transport import Transport
 from kvorum.pb.internal_pb2 import MemberChange, MembershipState
 from kvorum.pb.rpc_pb2 import Member, MoveLeaderRequest
-
-REMOVAL_GRACE_S: Final = 1.0
-"""A removed member keeps running this long, so that the others learn of the removal (M18)."""
 
 MAX_QUEUE: Final = 100
 """Limit on changes queued at the leader; further ones are dropped."""
@@ -59,6 +57,7 @@ class Reconfiguration:
         transport: Transport,
         leadership: Leadership,
         forwarder: Forwarder,
+        departure: Departure,
         now: Callable[[], float],
         logger: Logger,
     ) -> None:
@@ -76,8 +75,7 @@ class Reconfiguration:
         self._states: deque[tuple[int, ConfState]] = deque()  # (first index, configuration)
         self._queue: deque[tuple[float, Message]] = deque()  # changes queued at the leader
         self._transfers = PendingTransfers()
-        self._removed_at: float | None = None
-        self._is_removal_confirmed = False
+        self._departure = departure
         self.unsynced_index = 0
         """The index of the last applied change while its commit is not known to be durable; otherwise 0."""
         self.reported_removed: Collection[int] = ()
@@ -138,8 +136,8 @@ class Reconfiguration:
         self._states.append((index, state))
         self.unsynced_index = index
         self._update_transport()
-        if membership.is_removed(self._id) and self._removed_at is None:
-            self._removed_at = self._now() + REMOVAL_GRACE_S
+        if membership.is_removed(self._id) and not self._departure.is_applied:
+            self._departure.on_applied(index)
             to = self.best_transferee(node) if node.is_leader else None
             if to is not None:
                 node.transfer_leader(to)
@@ -168,21 +166,8 @@ class Reconfiguration:
 
     @property
     def should_exit(self) -> bool:
-        """Whether this member was removed and may now exit.
-
-        If several voters remain, they are a quorum of the old configuration. A single remaining voter may need this
-        member's vote, so this member runs until that voter confirms the removal.
-        """
-        is_needed = self._has_single_voter and not self._is_removal_confirmed
-        return self._removed_at is not None and self._now() >= self._removed_at and not is_needed
-
-    def confirm_removal(self) -> bool:
-        """A peer has reported this member's removal. Returns whether it may exit now.
-
-        A member that has applied the removal keeps its grace period, in which it responds to the client (M19).
-        """
-        self._is_removal_confirmed = True
-        return self._removed_at is None or self.should_exit
+        """Whether this member was removed and may now exit."""
+        return self._departure.is_due(has_single_voter=self._has_single_voter)
 
     def best_transferee(self, node: RawNode, candidates: Collection[int] | None = None) -> int | None:
         """The best transferee: the connected voter with the highest match index, then the oldest connection.

@@ -22,7 +22,7 @@ from kvorum.node.raft.start import initial_hard_state
 from kvorum.node.raft.wal.errors import LogFull
 from kvorum.node.raft.wal.log import WriteAheadLog
 from kvorum.pb.internal_pb2 import MemberChange
-from tests.node.raft.driver_group import A, B, D, Group, RaftUnderTest, bootstrapped, url
+from tests.node.raft.driver_group import A, B, C, D, Group, RaftUnderTest, bootstrapped, url
 from tests.node.raft.simulated_disk import SimulatedDirectory, SimulatedDisk
 
 
@@ -138,6 +138,46 @@ def test_removed_member_keeps_its_grace_period_when_a_peer_reports_the_removal(t
     assert leader.exit_reasons == []
     two.tick(30)
     assert "permanently removed" in leader.exit_reasons[0]
+
+
+def remove_while_its_disk_hangs(group: Group, member: int) -> RaftUnderTest:
+    """The member gets the request for its own removal. The other two commit it, and report it to the member."""
+    group.elect(A)
+    group.clock.now_s += 10  # for the strict check
+    slow = group[member]
+    slow.entries()
+    slow.disk_thread.hangs = True
+    remove(group, member, member)
+    group.settle()
+    assert group[C].wire.removed == {member}
+    slow.driver.on_removed()
+    return slow
+
+
+@pytest.mark.parametrize("member", [A, B], ids=["leader", "follower"])
+def test_member_with_a_slow_disk_delivers_its_removal_to_apply_before_it_exits(group: Group, member: int) -> None:
+    """Otherwise its client would get an error for a removal that has succeeded."""
+    slow = remove_while_its_disk_hangs(group, member)
+    group.tick(20)
+    assert slow.exit_reasons == []
+    slow.disk_thread.hangs = False
+    group.tick(12)
+    assert EntryType.CONF_CHANGE in [type_ for _, _, type_, _ in slow.entries()]
+    assert "permanently removed" in slow.exit_reasons[0]
+
+
+@pytest.mark.parametrize("member", [A, B], ids=["leader", "follower"])
+def test_removed_member_with_a_hanging_disk_exits_after_the_request_timeout(group: Group, member: int) -> None:
+    slow = remove_while_its_disk_hangs(group, member)
+    group.clock.now_s += group.child.config.request_timeout_s
+    slow.driver.tick()
+    assert "permanently removed" in slow.exit_reasons[0]
+
+
+def test_member_that_lacks_its_removal_exits_as_soon_as_a_peer_reports_it(group: Group) -> None:
+    group.elect(A)
+    group[B].driver.on_removed()
+    assert "permanently removed" in group[B].exit_reasons[0]
 
 
 @pytest.mark.parametrize(("survivor_term", "committed"), [(1, 2), (2, 1)])
