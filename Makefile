@@ -154,11 +154,11 @@ upgrade:  ## constraints.txt with the newest versions that pyproject.toml allows
 	$(MAKE) $(VENV)/installed-test-full $(VENV)/installed-docs CONSTRAINTS=
 	{ sed -n '/^#/p' constraints.txt; $(BIN)/python -m pip freeze --all --exclude-editable --exclude pip; } > $(VENV)/constraints.txt
 	mv $(VENV)/constraints.txt constraints.txt
-	$(MAKE) -f .ci/stages.mk test slow timed
+	$(MAKE) -f .ci/stages.mk test slow timed IN_ROTATION=slow
 
 test-lowest: $(VENV)/installed  ## the quick and slow tests with the lowest versions that pyproject.toml allows
 	$(BIN)/python -m ops.lowest_versions > .lowest.txt
-	$(MAKE) -f .ci/stages.mk test slow timed VENV=.venv-lowest CONSTRAINTS=.lowest.txt
+	$(MAKE) -f .ci/stages.mk test slow timed IN_ROTATION=slow VENV=.venv-lowest CONSTRAINTS=.lowest.txt
 
 clean:  ## remove the environment and all caches
 	rm -rf .mypy_cache .ruff_cache .pytest_cache *.egg-info build dist site .cache

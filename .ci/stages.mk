@@ -8,20 +8,22 @@ SEED ?= 45
 
 PARTS = 9
 IN_PART = part(number=$(PART))
+# The part also selects one third of the cases that are marked `rotating`. IN_ROTATION=slow selects them all.
+IN_ROTATION = (not rotating or rotation(number=$(word $(PART),1 2 3 1 2 3 1 2 3)))
 PART_VARIABLES = KVORUM_FULL=1 KVORUM_SEED=$(SEED)
 CHECK_PART = $(if $(filter $(PART),$(shell seq $(PARTS))),,$(error PART must be from 1 to $(PARTS)))
 
 .PHONY: slow timed always part part-timed part-root zeromq
 
 slow: $(VENV)/installed-test-full
-	@$(call compile_tests,slow and not timed and not full)
-	$(call tests,$(or $(JOBS),4),slow and not timed and not full)
+	@$(CHECK_PART)$(call compile_tests,slow and not timed and not full)
+	$(call tests,$(or $(JOBS),4),slow and not timed and not full and $(IN_ROTATION))
 
 timed: $(VENV)/installed-test-full
 	$(call tests,$(or $(JOBS),2),timed and not full)
 
 always: $(VENV)/installed-test-full
-	KVORUM_FULL=1 $(call tests,$(or $(JOBS),2),always and not timed)
+	$(CHECK_PART)KVORUM_FULL=1 $(call tests,$(or $(JOBS),2),always and not timed and $(IN_ROTATION))
 
 # Not every part has all three kinds of tests.
 part part-timed part-root: ALLOW_EMPTY = || test $$? = 5

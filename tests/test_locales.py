@@ -67,6 +67,7 @@ def run(locale, member):
     return run
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("data", [UTF8, LATIN1], ids=["UTF-8", "Latin-1"])
 def test_arguments_variables_and_input_keep_their_bytes(run, member, data):
     with member.client() as db:
@@ -83,6 +84,7 @@ def test_arguments_variables_and_input_keep_their_bytes(run, member, data):
     assert run("lock", data, "--", *program, OWN=data, PYTHONUTF8="") == b"|".join([data] * 3)
 
 
+@pytest.mark.rotating
 def test_names_and_messages_are_utf8(run, member):
     run("user", "add", UTF8 + b":" + UTF8)
     assert UTF8 in run("user", "list")
@@ -92,6 +94,7 @@ def test_names_and_messages_are_utf8(run, member):
         assert UTF8 in run(*arguments, UTF8, tool=tool, status=1)
 
 
+@pytest.mark.rotating
 def test_v2_keys_keep_their_bytes(run):
     run("set", UTF8, UTF8, ETCDCTL_API="2")
     assert run("get", UTF8, ETCDCTL_API="2") == UTF8 + b"\n"
@@ -99,6 +102,7 @@ def test_v2_keys_keep_their_bytes(run):
     assert (node["key"].encode(), node["value"].encode()) == (b"/" + UTF8, UTF8)
 
 
+@pytest.mark.rotating
 def test_restored_member_has_the_name_and_directory_of_its_flags(run, locale, tmp_path, monkeypatch):
     file, name = os.fsencode(tmp_path) + b"/" + LATIN1, os.fsdecode(UTF8)
     assert file in run("snapshot", "save", file)
@@ -115,6 +119,7 @@ def test_restored_member_has_the_name_and_directory_of_its_flags(run, locale, tm
         assert run("snapshot", "save", file, ETCDCTL_ENDPOINTS=restored.address)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("data", [UTF8, LATIN1], ids=["UTF-8", "Latin-1"])
 def test_proxy_namespace_keeps_its_bytes(locale, member, monkeypatch, data):
     for variable, value in locale.items():

@@ -12,7 +12,7 @@ import pytest
 
 from tests.commands import run
 from tests.parts import PARTS, TESTS
-from tests.tiers import QUICK, ROOT, cannot_match
+from tests.tiers import QUICK, ROOT, ROTATIONS, cannot_match
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
@@ -47,8 +47,11 @@ def test_stages_and_parts_add_up_to_the_whole_collection(tmp_path):
     for test, markers in json.loads((tmp_path / "tests").read_text()).items():
         files[frozenset(markers.items())].add(ROOT / test.partition("::")[0])
     assert len(set().union(*files.values())) > 700
-    ordinary = expressions("test", "slow", "timed")
-    full = [*expressions("always"), "meta"]  # only `make test-full` runs the tests of tests
+    ordinary = expressions("test", "timed")
+    full = ["meta"]  # only `make test-full` runs the tests of tests
+    last_parts = list(PARTS)[-ROTATIONS:]
+    slow = [stage for number in last_parts for stage in expressions("slow", f"PART={number}")]
+    always = [stage for number in last_parts for stage in expressions("always", f"PART={number}")]
     as_root = expressions("test-root", "MARKERS=not part and not timed")
     as_root += expressions("test-root", "MARKERS=timed and not part")
     for number in PARTS:
@@ -67,14 +70,21 @@ def test_stages_and_parts_add_up_to_the_whole_collection(tmp_path):
             return len(matching)
 
         assert count(everything) == 1, paths
-        assert count(ordinary) == (not has["full"]), paths
-        assert count(full) == (has["full"] or has["rounds"]), paths
+        runs = 1 if has["rotating"] else ROTATIONS
+        assert count(slow) in (0, runs) and count(always) in (0, runs), paths
+        assert count(ordinary) + bool(count(slow)) == (not has["full"]), paths
+        assert count(full) + bool(count(always)) == (has["full"] or has["rounds"]), paths
         assert count(as_root) == has["root"], paths
         assert count(smoke) == (has["smoke"] and not has["full"]), paths
 
 
 def test_ci_runs_one_of_the_parts_and_accepts_each():
     assert expressions("part")[0] in {expressions("part", f"PART={number}")[0] for number in PARTS}
+
+
+def test_consecutive_parts_run_all_rotations():
+    numbers = [re.search(r"rotation\(number=(\d)", expressions("slow", f"PART={part}")[0])[1] for part in PARTS]
+    assert numbers == [str(number + 1) for number in range(ROTATIONS)] * (len(PARTS) // ROTATIONS)
 
 
 def test_every_prefix_of_a_part_matches_a_file():

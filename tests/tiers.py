@@ -3,6 +3,8 @@
 import ast
 import os
 import re
+import zlib
+from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
 
@@ -18,6 +20,9 @@ NOT_QUICK = ("slow", "timed", "full")
 
 QUICK = " and ".join(f"not {name}" for name in NOT_QUICK)
 """The tests of `make test`, and of `pytest` without a path, marker or keyword."""
+
+ROTATIONS = 3
+"""CI runs each case of a `rotating` test in one of this many consecutive releases."""
 
 WRITTEN_IN_FILE = ("always", "root", "smoke", "timed")
 """No hook or helper adds these markers, so a file that does not mention one has no such test."""
@@ -53,6 +58,20 @@ def _kinds(item: pytest.Item) -> set[Kind]:
     return {value for value in values if isinstance(value, Kind)}
 
 
+def _assign_rotations(items: list[pytest.Item]) -> None:
+    """Deals the cases of each `rotating` test to the rotations, so that every CI run has a part of each large table.
+
+    The test's name selects the first rotation, which spreads the tests that have a single case.
+    """
+    cases_seen = Counter()
+    for item in items:
+        is_in_ci_stage = has_marker(item, "always") or not has_marker(item, "full")
+        if has_marker(item, "rotating") and is_in_ci_stage:
+            position = zlib.crc32(item.originalname.encode()) + cases_seen[item.function]
+            cases_seen[item.function] += 1
+            item.add_marker(pytest.mark.rotation(number=position % ROTATIONS + 1))
+
+
 class Tiers:
     def pytest_configure(self, config: pytest.Config) -> None:
         if config.option.markexpr or seeds.FULL:
@@ -77,6 +96,7 @@ class Tiers:
                 item.add_marker(pytest.mark.part(number=part_of(item.path)))
             if has_marker(item, "root") and os.geteuid() != 0:
                 item.add_marker(pytest.mark.skip(reason="needs root: make test-root"))
+        _assign_rotations(items)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_setup(self, item: pytest.Item) -> Generator[None]:

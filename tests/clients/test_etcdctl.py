@@ -197,6 +197,7 @@ def expand_arguments(line: str, server: Server, lease: str) -> list[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario_output_matches_etcd(servers: ServerPair, name: str) -> None:
     leases = ["", ""]

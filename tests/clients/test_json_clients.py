@@ -115,6 +115,7 @@ def client(site):
         yield client
 
 
+@pytest.mark.rotating
 def test_patroni_hands_over_its_leader_key_and_stays_at_the_proxy(site, client):
     url = f"{site.scheme}://{site.address}"
     assert [member["clientURLs"] for member in client.members()] == [[url]]  # before Patroni follows the list

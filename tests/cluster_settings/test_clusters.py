@@ -122,6 +122,7 @@ def test_standby_follows_the_settings_and_has_the_last_ones_after_a_cutover(scop
 
 
 @pytest.mark.always
+@pytest.mark.rotating
 def test_settings_wait_for_the_upgrade_and_only_their_use_prevents_a_rollback(tmp_path):
     old = export_source_tree(OLDEST_ROLLING, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path, 3, FAST_ELECTIONS)) as cluster:

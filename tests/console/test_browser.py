@@ -205,6 +205,7 @@ def test_key_tree_skips_folder_contents_when_listing(page, api):
     assert page.locator(".details pre").inner_text() == '{\n  "a": [\n    1\n  ]\n}'
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("key", "value", "expected"),
     [

@@ -91,6 +91,7 @@ def put_report(db, agent, applied, error="", padding=0):
     db.put(report_key(agent, "host"), encode_report(report) + b" " * padding)
 
 
+@pytest.mark.rotating
 def test_rollout_names_failed_and_pending_agents_also_among_large_reports(route):
     db, query = route
     db.put("/config/mode", "fast")
@@ -163,6 +164,7 @@ def deletions_until(response, revision):
     raise AssertionError("the replay has ended without confirming the revision")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("route", ROUTES, indirect=True)
 def test_replay_of_deletions_confirms_that_it_has_read_the_whole_history(route):
     db, query = route

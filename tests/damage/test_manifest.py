@@ -66,6 +66,7 @@ def keys_or_corruption(directory):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_every_wrong_record_type_is_reported_as_corruption(tmp_path):
     # These keys make records that span blocks. Their bytes would be rejected if they were read as a record's type.
     keys = [b"c1", b"c2" + b"\5" * 40_000, b"c3"]

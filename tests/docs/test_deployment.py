@@ -121,6 +121,7 @@ def run_commands(stack, shell, script):
             assert "Warning" not in output.replace(BEFORE_AUTH_ENABLE, "")
 
 
+@pytest.mark.rotating
 @pytest.mark.skipif(not (shutil.which("openssl") and shutil.which("setsid")), reason="needs openssl and setsid")
 def test_deployment_ends_with_metrics_a_console_login_and_a_connected_agent(tmp_path):
     network = f"127.{100 + os.getpid() // 256 % 100}.{os.getpid() % 256}."

@@ -19,6 +19,7 @@ def test_servers_serve_without_any_optional_interface(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "failure",
     [

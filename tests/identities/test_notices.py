@@ -63,6 +63,7 @@ def console(site, user):
     return json.loads(page)["summary"]
 
 
+@pytest.mark.rotating
 def test_expiring_clients_are_counted_for_all_users_and_named_only_to_root(site):
     tls = site.issue("agent-old")
     pair = cluster_secret.issue(site.secret.client_cas, "agent-old", (), time.time() - 340 * DAY_S, 365 * DAY_S)

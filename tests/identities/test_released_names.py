@@ -69,6 +69,7 @@ def release(member, name):
     return run(member, f"keyspace delete {name} --yes")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("removal", ["delete shop --yes", f"update shop --remove-common-name={NAME}", "move shop"])
 def test_former_tenant_is_denied_until_its_name_is_lifted(site, removal):
     proxy, tenant, agent = site.start_proxy(), site.issue(NAME), site.issue("agent-1")
@@ -130,6 +131,7 @@ def test_names_of_a_cluster_that_a_reload_removes_are_denied(site):
     wait_for(lambda: read(proxy, former) == (OK, [b"default"]))
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("workers", ["1", "2"])
 def test_name_that_the_file_loses_while_the_proxy_is_stopped_is_denied(site, workers):
     file = site.directory / "tenants.yaml"
@@ -230,6 +232,7 @@ def test_standby_follows_the_list_and_keeps_its_own_names(scope):
 
 @pytest.mark.full
 @pytest.mark.always
+@pytest.mark.rotating
 @pytest.mark.parametrize("commit", [OLDEST_ROLLING, BEFORE_REVISION_RAISE])
 def test_names_wait_for_the_upgrade_and_only_their_use_prevents_a_rollback(tmp_path, commit):
     old = export_source_tree(commit, tmp_path)

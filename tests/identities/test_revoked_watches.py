@@ -313,6 +313,7 @@ PATTERN_CHANGES = {
 
 @pytest.mark.live
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("route", ["member", "proxy", "tenant"])
 @pytest.mark.parametrize("change", PATTERN_CHANGES)
 def test_W24_certificate_that_loses_its_pattern_loses_its_watch(site, route, change):

@@ -71,6 +71,7 @@ def load(tls):
     return x509.load_pem_x509_certificate(Path(tls.certificate).read_bytes())
 
 
+@pytest.mark.rotating
 def test_rotation_waits_for_members_proxies_and_clients_and_names_them(site):
     proxy = start_proxy(site)
     site.ctl("keyspace create shop --auto-compaction-retention=1h")
@@ -105,6 +106,7 @@ def test_rotation_waits_for_members_proxies_and_clients_and_names_them(site):
         wait_for(lambda: is_well(site.json("cluster status")))  # The proxy has kept its first connection.
 
 
+@pytest.mark.rotating
 def test_proxy_and_clients_left_behind_by_a_forced_rotation_are_problems(site):
     proxy, agent = start_proxy(site), site.issue("agent-1")
     with watching(site.members[0], agent, b"/config/"), watching(proxy, agent, b"/config/"):
@@ -230,6 +232,7 @@ def test_renewal_gives_no_access_that_a_certificate_has_lost_or_never_had(site):
     assert "holds no certificate" in renew(site, "east").errors
 
 
+@pytest.mark.rotating
 def test_backup_reports_its_expiry_and_reconnects_with_a_certificate_of_the_new_ca(site):
     site.ctl("user add backup --no-password")
     site.ctl("user grant-role backup root")

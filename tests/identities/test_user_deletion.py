@@ -33,6 +33,7 @@ def deletion(site, command, name, scope=""):
     return f"{scope} cluster apply --prune -f {site.directory}/file", "--revoke-names"
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("scope", ["", "--keyspace=shop"])
 @pytest.mark.parametrize("command", ["user delete", "cluster apply"])
 def test_deletion_stops_until_the_name_is_revoked_or_the_pattern_allowed(site, command, scope):

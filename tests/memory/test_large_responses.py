@@ -64,6 +64,7 @@ def pairs(kvs):
     return [(kv.key, kv.value) for kv in kvs]
 
 
+@pytest.mark.rotating
 def test_list_is_complete_over_grpc_and_json_also_at_an_old_revision(api):
     response = api(RangeRequest(**ALL))
     assert pairs(response.kvs) == list(DATA.items()) and response.count == len(DATA)
@@ -105,6 +106,7 @@ def test_json_client_that_leaves_before_a_large_response_harms_nothing(api):
         wait_for(lambda: not api(RangeRequest(**ALL, count_only=True)).count)
 
 
+@pytest.mark.rotating
 def test_watcher_of_a_quiet_range_gets_a_large_revision_that_follows_a_compaction(api):
     with api.watch() as stream:
         stream.send(WatchRequest(create_request={**ALL, "prev_kv": True}))
@@ -116,6 +118,7 @@ def test_watcher_of_a_quiet_range_gets_a_large_revision_that_follows_a_compactio
     assert len(stream.replies[1].events) == len(DATA)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("writes", [1, *(pytest.param(count, marks=pytest.mark.full) for count in (0, 3))])
 def test_current_watchers_get_a_large_revision_that_a_compaction_follows(api, writes):
     creates = [{**ALL, "prev_kv": True}, {"key": b"k0", "range_end": b"l", "prev_kv": True}]
@@ -141,6 +144,7 @@ def test_current_watchers_get_a_large_revision_that_a_compaction_follows(api, wr
         assert pairs(event.prev_kv for event in deletions) == list(DATA.items()) and put.kv.mod_revision == revision + 1
 
 
+@pytest.mark.rotating
 def test_stalled_watchers_of_a_large_revision_do_not_keep_it_from_a_reader(api):
     create = WatchRequest(create_request={**ALL, "prev_kv": True})
     with contextlib.ExitStack() as stack:
@@ -171,6 +175,7 @@ def events_of(replies, watch_id):
     return [event for reply in replies if reply.watch_id == watch_id for event in reply.events]
 
 
+@pytest.mark.rotating
 def test_each_watch_gets_a_large_revision_whole_and_in_order(api):
     revision = api(RangeRequest(key=b"k")).header.revision + 2
     options = {1: {}, 2: {}, 3: {"fragment": True}, 4: {"prev_kv": False}, 5: {"start_revision": revision - 1}}

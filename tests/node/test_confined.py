@@ -67,6 +67,7 @@ def member(start: Start, directory: Path) -> Server:
     return start(Server(Kind.KVORUM, directory))
 
 
+@pytest.mark.rotating
 def test_confined_member_needs_only_its_data_directory(start: Start, directory: Path) -> None:
     """Its temporary and working directories are inaccessible, and then removed, as when its user logs out."""
     member = start(ConfinedMember(Kind.KVORUM, directory))
@@ -85,6 +86,7 @@ def test_confined_member_needs_only_its_data_directory(start: Start, directory: 
     assert stat.S_IMODE(link.stat().st_mode) == 0o700
 
 
+@pytest.mark.rotating
 def test_confined_proxy_restarts_killed_worker(start: Start, member: Server, directory: Path) -> None:
     proxy = start(ConfinedProxy(Kind.KVORUM, directory, [member.address], {"workers": "2"}))
 

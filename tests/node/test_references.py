@@ -170,6 +170,7 @@ def test_lists_have_the_same_bytes_on_both_paths(member, api, monkeypatch):
         assert both_paths(member, monkeypatch, lambda: list_bytes(api), refers=refers) == whole
 
 
+@pytest.mark.rotating
 def test_catch_up_of_mixed_traffic_has_the_same_bytes_on_both_paths(member, api, monkeypatch):
     random = Random(2)
     write(api, random, 300)
@@ -191,6 +192,7 @@ def test_catch_up_of_mixed_traffic_has_the_same_bytes_on_both_paths(member, api,
     both_paths(member, monkeypatch, watch_json)
 
 
+@pytest.mark.rotating
 def test_keyspace_gets_its_own_values_through_a_proxy(member, api, monkeypatch):
     monkeypatch.setattr(catchup, "MAX_REVISIONS", 100)  # the proxy also watches from the last revision
     create_keyspace(member, "shop", settings={"authorities": ["127.0.0.1"]})
@@ -259,6 +261,7 @@ def test_repeated_list_is_shared_instead_of_read_for_each_caller(member, api, mo
     assert referenced(member)[0] - before <= 2 * shared_lists.MAX_REFERRED * values  # one more tick may be due
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("damage", ["flip", "truncate"])
 def test_damage_after_indexing_fails_lists_and_watches_and_only_apply_reports_it(member, api, damage):
     write(api, Random(8), 100, sizes=(6000,))
@@ -281,6 +284,7 @@ def test_damage_after_indexing_fails_lists_and_watches_and_only_apply_reports_it
     assert revisions == list(range(start + 1, start + 1 + len(revisions)))
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("is_overwritten", [False, True], ids=["rewritten", "compacted"])
 @pytest.mark.parametrize("has_open_files", [True, False], ids=["open files", "closed files"])
 def test_stalled_list_is_complete_or_fails_after_its_files_are_deleted(

@@ -56,6 +56,7 @@ def start(module: str, *arguments: str, directory: Path) -> subprocess.Completed
 MEMBER = ("--listen-client-urls=unixs://k.sock", "--advertise-client-urls=https://a:1")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("prefix", ["", "peer-", "peer-client-"])
 def test_member_exits_on_encrypted_mismatched_or_swapped_key_without_prompt(
     prefix: str, ca: Authority, files: Files, encrypted: Path, tmp_path: Path

@@ -147,6 +147,7 @@ def test_command_prints_outcome_per_certificate(tmp_path: Path) -> None:
     ]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "arguments", [("infra0",), ("a=",), ("a=x,",), ("../a=x",), ("ca=x",), ("--client", "a/b"), ("--days=0",)]
 )

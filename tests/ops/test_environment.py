@@ -93,6 +93,7 @@ def host(tmp_path):
     return Host(tmp_path)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("reason", UNUSABLE)
 def test_unusable_python_is_explained_or_replaced_by_another_on_path(host, reason):
     host.add_python("python3", UNUSABLE[reason])
@@ -125,6 +126,7 @@ def test_intact_environment_is_kept_and_updated(host):
     assert host.make() == "Installing kvorum into .venv\n", "a copy from `pip install .` would hide edits"
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("cause", ["failed installation", "deleted Python", "old Python", "other Python", "move"])
 def test_broken_environment_is_rebuilt_and_other_files_in_it_stay(host, cause):
     if cause == "failed installation":

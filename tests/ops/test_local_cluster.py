@@ -103,6 +103,7 @@ def ports_flag(ports: list[int]) -> str:
     return f"--ports={','.join(map(str, ports))}"
 
 
+@pytest.mark.rotating
 def test_cluster_serves_stops_on_sigint_and_restarts_with_its_data(
     kind: Kind, tmp_path: Path, ports: list[int]
 ) -> None:
@@ -194,6 +195,7 @@ def test_tls_cluster_requires_client_certificate(kind: Kind, tmp_path: Path, por
         assert cluster.interrupt() == 0
 
 
+@pytest.mark.rotating
 def test_fresh_flag_removes_all_data(tmp_path: Path, ports: list[int]) -> None:
     folder = tmp_path / "c.kvorum"
     with running_local_cluster(SUBJECT, folder, f"--ports={ports[0]}") as cluster:

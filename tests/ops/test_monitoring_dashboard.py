@@ -171,6 +171,7 @@ def prometheus(folder: Path, address: str) -> Iterator[None]:
             process.terminate()
 
 
+@pytest.mark.rotating
 def test_every_dashboard_panel_has_data(monitored: MonitoredCluster) -> None:
     dashboard = json.loads((FOLDER / "dashboard.json").read_text())
     without_data = {

@@ -130,6 +130,7 @@ RECOVERIES = (
 )
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("case", range(rounds(8)))
 def test_no_sequence_of_recoveries_issues_a_revision_twice(tmp_path, case):
     random = Random(f"{seed()}/{case}")

@@ -34,6 +34,7 @@ def check_unchanged(db):
         assert changes.next(DEADLINE_S).revision == SAVED
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("source", "flags", "bump"),
     [
@@ -93,6 +94,7 @@ def test_members_restored_from_one_file_have_identical_stores(sources, tmp_path)
         assert hashed[1] == hashed[2] and is_from_clock(hashed[1])
 
 
+@pytest.mark.rotating
 def test_restart_and_late_member_do_not_raise_a_restored_cluster_again(sources, tmp_path):
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
         for member in cluster.members:
@@ -110,6 +112,7 @@ def test_restart_and_late_member_do_not_raise_a_restored_cluster_again(sources, 
         assert {hash_kv(member.address) for member in cluster.members} == {raised}
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("recovery", ["restore", "force", "import", "promote"])
 def test_data_above_the_clock_gets_the_default_bump_and_a_warning(sources, tmp_path, recovery):
     ahead = 1 << 50
@@ -135,6 +138,7 @@ def test_data_above_the_clock_gets_the_default_bump_and_a_warning(sources, tmp_p
         assert "check the clock" in text + member.log_path.read_text()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("source", ["snapshot", "data directory"])
 def test_restore_bump_beyond_the_clock_also_raises_a_promoted_keyspace(tmp_path, source):
     with start_kvorum() as old, closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as member:
@@ -172,6 +176,7 @@ def test_keyspace_restore_disables_authentication_only_with_a_flag(sources):
         assert output(kvorumctl_command(member, read)) == "kept\n1\n"
 
 
+@pytest.mark.rotating
 def test_mirror_keeps_the_writes_that_its_restored_source_has_lost(sources, tmp_path):
     with closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as source, start_kvorum() as mirror:
 
@@ -194,6 +199,7 @@ def test_mirror_keeps_the_writes_that_its_restored_source_has_lost(sources, tmp_
             assert (db.get("kept").value, db.get("lost")) == (b"1", None)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("history", "bump", "continues"),
     [
@@ -248,6 +254,7 @@ def test_running_mirror_continues_after_a_lossless_forced_recovery_and_prunes_no
         assert copy.get("own")
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("bump", [0, 50])
 def test_forced_new_cluster_raises_the_revision_by_its_flag(bump):
     with start_kvorum_cluster() as cluster:

@@ -138,6 +138,7 @@ def test_health_check_of_the_image_follows_the_members_flags(member: tuple[Servi
     )
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("command", "ready"),
     [(("gateway", "start"), "ready to proxy"), (("grpc-proxy", "start", "--workers=2"), "started gRPC proxy")],
@@ -172,6 +173,7 @@ def test_backup_follow_survives_sighup(member: tuple[Service, int], tmp_path: Pa
         assert service.process.wait(TIMEOUT_S) == 0
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [

@@ -52,6 +52,7 @@ def has_equal_hashes(cluster):
         return len({client.call(api.HASH, HashRequest(), endpoint=one).hash for one in cluster.addresses}) == 1
 
 
+@pytest.mark.rotating
 def test_dead_backup_stays_a_problem_after_restarts_and_a_replacement_until_it_is_forgotten(tmp_path, monkeypatch):
     monkeypatch.setattr(backup, "RESTART_GRACE_S", 0)
     with closing(Cluster(Kind.KVORUM, tmp_path, 3, COMMON_FLAGS | FAST_ELECTIONS)) as cluster:
@@ -72,6 +73,7 @@ def test_dead_backup_stays_a_problem_after_restarts_and_a_replacement_until_it_i
         assert not any(expecting(cluster))
 
 
+@pytest.mark.rotating
 def test_upgrade_and_rollback_work_while_a_backup_runs(tmp_path):
     previous, location = export_source_tree(OLDEST_ROLLING, tmp_path), tmp_path / "backup"
     with closing(Cluster(Kind.KVORUM, tmp_path, 3, COMMON_FLAGS | FAST_ELECTIONS)) as cluster:

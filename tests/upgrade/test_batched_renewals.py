@@ -42,6 +42,7 @@ def log_in(channel, name):
     return [("token", rpc.AuthenticateResponse.FromString(reply).token)]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("commit", [OLDEST_ROLLING, BEFORE_BATCHED_RENEWALS])
 def test_renewals_succeed_and_stay_authorized_in_each_step_of_an_upgrade_and_a_rollback(tmp_path, commit):
     old = export_source_tree(commit, tmp_path)

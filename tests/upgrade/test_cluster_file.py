@@ -17,6 +17,7 @@ from tests.waiting import DEADLINE_S
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
 
 
+@pytest.mark.rotating
 def test_tombstones_need_no_upgrade_allow_a_rollback_and_survive_a_restore(tmp_path):
     file, old = tmp_path / "cluster.yaml", export_source_tree(OLDEST_ROLLING, tmp_path)
     file.write_text("users: {alice: }\nkeyspaces: {a: , b: , c: {watches: 5}}")
@@ -53,6 +54,7 @@ def test_tombstones_need_no_upgrade_allow_a_rollback_and_survive_a_restore(tmp_p
         assert len(run(server, "keyspace list").splitlines()) == 1
 
 
+@pytest.mark.rotating
 def test_user_that_replaces_a_pattern_gets_its_roles_afterwards_during_an_upgrade(tmp_path):
     file = tmp_path / "cluster.yaml"
     with closing(Cluster(Kind.KVORUM, tmp_path, 2, COMMON_FLAGS)) as cluster:

@@ -22,6 +22,7 @@ from tests.waiting import DEADLINE_S, wait_until
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
 
 
+@pytest.mark.rotating
 def test_member_of_the_last_release_joins_after_a_forced_revision_bump(tmp_path):
     with start_kvorum_cluster() as cluster:
         survivor = lose_two_writes(cluster)
@@ -45,6 +46,7 @@ def snapshot(tmp_path):
         return save(source.address, tmp_path / "saved.db")
 
 
+@pytest.mark.rotating
 def test_standby_of_the_oldest_release_is_promoted_to_the_clocks_revision(tmp_path, snapshot):
     with closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as member:
         assert restore(Kind.KVORUM, snapshot, member, "--replica").returncode == 0
@@ -55,6 +57,7 @@ def test_standby_of_the_oldest_release_is_promoted_to_the_clocks_revision(tmp_pa
             check_bumped(db)
 
 
+@pytest.mark.rotating
 def test_restored_cluster_with_a_member_of_the_last_release_serves_with_the_default_bump(tmp_path, snapshot):
     with closing(Cluster(Kind.KVORUM, tmp_path)) as cluster:
         for member in cluster.members:
@@ -72,6 +75,7 @@ def test_restored_cluster_with_a_member_of_the_last_release_serves_with_the_defa
         wait_until(lambda: len({hash_kv(member.address) for member in cluster.members}) == 1, "equal stores")
 
 
+@pytest.mark.rotating
 def test_restored_cluster_waits_briefly_for_the_release_of_a_member_that_starts_with_it(tmp_path, snapshot):
     """The wait lasts one election timeout, in which a busy machine cannot compile and start the old release. So that
     member starts first, and is suspended until the others wait."""
@@ -100,6 +104,7 @@ def snapshot_with_keyspace(tmp_path):
         return save(source.address, tmp_path / "saved.db")
 
 
+@pytest.mark.rotating
 def test_members_of_two_releases_restore_a_named_keyspace_to_one_revision(tmp_path, snapshot_with_keyspace):
     with machines(tmp_path / "cluster", 3, secure=False) as cluster:
         use_source_tree(cluster.members[1], export_source_tree(BEFORE_REVISION_RAISE, tmp_path))
@@ -113,6 +118,7 @@ def test_members_of_two_releases_restore_a_named_keyspace_to_one_revision(tmp_pa
         assert revisions == [revisions[0], revisions[0] + 1, revisions[0] + 2]
 
 
+@pytest.mark.rotating
 def test_kvorumctl_of_the_last_release_restores_a_named_keyspace_to_the_clocks_revision(
     tmp_path, snapshot_with_keyspace
 ):

@@ -27,6 +27,7 @@ def assert_rejected(member, release):
     assert f"runs release {release}, but rolling upgrades begin at 0.31.0" in member.log_path.read_text()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(("commit", "release"), [(WITH_AUTH, "0.1.0"), (WITH_IDENTITIES, "0.25.0")])
 def test_rolling_upgrade_is_rejected_and_a_joint_restart_succeeds(tmp_path, commit, release):
     tree = export_source_tree(commit, tmp_path)
@@ -54,6 +55,7 @@ def test_rolling_upgrade_is_rejected_and_a_joint_restart_succeeds(tmp_path, comm
             assert "auth" in response.headers["X-Kvorum-Requires"].split()
 
 
+@pytest.mark.rotating
 def test_new_member_does_not_bootstrap_with_old_ones(tmp_path):
     tree = export_source_tree(WITH_IDENTITIES, tmp_path)
     with closing(Cluster(Kind.KVORUM, tmp_path, 3, COMMON_FLAGS | FAST_ELECTIONS)) as cluster:
@@ -66,6 +68,7 @@ def test_new_member_does_not_bootstrap_with_old_ones(tmp_path):
         assert stored_files(new) == {}
 
 
+@pytest.mark.rotating
 def test_new_member_is_rejected_before_an_old_cluster_adds_it(tmp_path):
     tree = export_source_tree(WITH_JOIN, tmp_path)
     with machines(tmp_path, 1) as cluster:

@@ -75,6 +75,7 @@ def compact_index(member):
 
 @pytest.mark.full
 @pytest.mark.always
+@pytest.mark.rotating
 def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_path, tls):
     flags = {"snapshot-count": "10", "snapshot-catchup-entries": "2"}
     tree = export_source_tree(OLDEST_ROLLING, tmp_path)
@@ -145,6 +146,7 @@ def test_large_writes_stay_atomic_through_upgrade_crash_snapshot_and_move(tmp_pa
 
 @pytest.mark.full
 @pytest.mark.always
+@pytest.mark.rotating
 def test_upgrade_from_a_release_that_parks_loses_no_write_or_lease(tmp_path, tls):
     """That release executes ranges within the write, and parks logins. Both must give the same data."""
     with closing(secure_cluster(tmp_path, tls, export_source_tree(WITH_PARKING, tmp_path))) as cluster:

@@ -15,6 +15,7 @@ from tests.upgrade.releases import WITH_JOIN, export_source_tree, use_source_tre
 pytestmark = [pytest.mark.live, pytest.mark.full, pytest.mark.always]
 
 
+@pytest.mark.rotating
 def test_status_names_keyspaces_that_an_earlier_recovery_has_retired_but_not_moved_ones(tmp_path):
     with closing(Server(Kind.KVORUM, tmp_path, COMMON_FLAGS)) as server, start_kvorum() as other:
 

@@ -29,11 +29,13 @@ def run(platform, *arguments, status=0, **options):
     return result.stdout + result.stderr
 
 
+@pytest.mark.rotating
 def test_client_modules_import_and_manual_examples_run_on_macos_and_windows(platform, kvorum_server, tmp_path):
     write_program(kvorum_server, tmp_path)
     assert "host-1, busy" in run(platform, "program", cwd=tmp_path)
 
 
+@pytest.mark.rotating
 def test_kvorumctl_lock_elect_and_benchmark_work_on_macos_and_windows(platform, kvorum_server):
     ctl = (platform, "kvorum.ctl.command", f"--endpoints={kvorum_server.address}")
     assert run(*ctl, "lock", "--terminate-on-loss", "name", "echo", "inside") == "inside\n"

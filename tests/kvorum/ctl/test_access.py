@@ -59,6 +59,7 @@ def unused_address():
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "line",
     [

@@ -287,6 +287,7 @@ def servers() -> Iterator[tuple[Server, Server]]:
         yield stack.enter_context(start_etcd()), stack.enter_context(start_etcd())
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", SESSION)
 def test_commands_give_same_output_and_exit_code_as_etcdctl(servers: tuple[Server, Server], name: str) -> None:
     leases = ["0", "0"]

@@ -31,6 +31,7 @@ def lock_step(member, **options):
     return steps.Lock(config_of(member), **options)
 
 
+@pytest.mark.rotating
 def test_optional_lock_is_left_out_only_in_a_cluster_that_grants_none(tmp_path, monkeypatch):
     monkeypatch.setattr(cluster, "SETTLE_S", DEADLINE_S)
     with machines(tmp_path) as group:
@@ -56,6 +57,7 @@ def test_optional_lock_is_left_out_only_in_a_cluster_that_grants_none(tmp_path, 
             cluster.RestartLock(lock_step(first, is_optional=True), stack, print).acquire()
 
 
+@pytest.mark.rotating
 def test_member_is_awaited_at_its_new_endpoints(tmp_path, monkeypatch):
     monkeypatch.setattr(cluster, "HEALTH_WAIT_S", DEADLINE_S)
     with machines(tmp_path) as group, ExitStack() as stack:
@@ -71,6 +73,7 @@ def test_member_is_awaited_at_its_new_endpoints(tmp_path, monkeypatch):
         assert not lock._survey()[0].membership_error
 
 
+@pytest.mark.rotating
 def test_members_that_restart_at_once_take_turns(tmp_path, monkeypatch):
     monkeypatch.setattr(cluster, "SETTLE_S", DEADLINE_S)
     monkeypatch.setattr(cluster, "TIMEOUT_S", DEADLINE_S)

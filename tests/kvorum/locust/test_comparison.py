@@ -33,6 +33,7 @@ def compare(random, latency=1.0, cpu=1.0):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("slowdown", "wrong", "right"),
     [

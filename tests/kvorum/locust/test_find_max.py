@@ -35,6 +35,7 @@ class Guest(User):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_search_of_a_locustfile_on_workers_stops_at_a_failed_check_and_plots_its_steps(endpoints, tmp_path):
     (tmp_path / "crowded.py").write_text(CROWDED)
     options = (*FIND_MAX, "--users=2", "--processes=2", "--user-rate=20", "--min-rate=0")

@@ -52,6 +52,7 @@ def test_example_reports_calls_and_event_delays_and_writes_only_under_the_prefix
     assert "Watch event" in (tmp_path / report).read_text()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("scenario", "fault", "error"),
     [
@@ -97,6 +98,7 @@ def test_event_delays_are_right_when_workers_clocks_differ_or_one_reports_late(f
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("number", "send", "options"),
     [
@@ -289,6 +291,7 @@ class Violating(User):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("options", [pytest.param((), marks=pytest.mark.full), ("--processes=2",)])
 def test_violation_survives_reset_stats_and_is_text_in_the_csv(options, endpoints, tmp_path):
     (locustfile := tmp_path / "violating.py").write_text(VIOLATING_USER)

@@ -40,6 +40,7 @@ def source(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", [KVORUM, ETCD], ids=lambda kind: kind.value)
 def test_snapshot_restores_keys_history_and_leases_across_kvorum_and_etcd(
     source: tuple[Path, Server], kind: Kind, tmp_path: Path

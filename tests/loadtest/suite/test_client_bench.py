@@ -39,6 +39,7 @@ def test_missing_other_client_libraries_are_reported(monkeypatch, capsys):
 CASES = ["client-put", "client-get-threads", "client-events", "client-alone-get-serial", "client-alone-events-asyncio"]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("case", CASES)
 def test_only_kvorum_client_is_measured_without_other_libraries(kvorum_server, canned_server, case):
     bench = ClientBench(QUICK._replace(share=0.001), kvorum_server.address, canned_server, None)

@@ -120,6 +120,7 @@ def test_repaired_standby_takes_over_in_a_cutover_and_a_keyspace_moves_from_it(t
 
 
 @pytest.mark.always
+@pytest.mark.rotating
 def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):
     tree = export_source_tree(OLDEST_ROLLING, tmp_path)
     with machines(tmp_path, secure=False) as cluster:
@@ -144,6 +145,7 @@ def test_earlier_release_adopts_join_with_a_rolling_restart(tmp_path):
 
 
 @pytest.mark.always
+@pytest.mark.rotating
 def test_cluster_with_join_loses_no_write_in_a_rolling_upgrade_a_mixed_repair_and_a_rollback(tmp_path):
     tree = export_source_tree(OLDEST_ROLLING, tmp_path)
     with machines(tmp_path) as cluster:

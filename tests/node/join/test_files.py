@@ -47,6 +47,7 @@ def contents(directory):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("wal_dir", ["", "wal", "data"])
 def test_discard_resumes_after_a_crash_at_any_step_and_keeps_one_whole_copy(tmp_path, wal_dir, monkeypatch):
     steps_left = 0

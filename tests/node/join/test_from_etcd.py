@@ -89,6 +89,7 @@ def copy_for(member, etcd, fence):
 @pytest.mark.live
 @pytest.mark.full
 @pytest.mark.always
+@pytest.mark.rotating
 def test_members_get_the_writes_of_the_most_recent_etcd_after_its_crash(tmp_path):
     fence = tmp_path / "fence"
     init = f"cluster init --wait={DEADLINE_S:.0f}s -w json"

@@ -72,6 +72,7 @@ def assert_costs_clients_no_call(cluster, waiting):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_dead_disk_costs_no_call_and_is_replaced_with_the_two_advised_commands(tmp_path):
     with machines_with_one_ca(tmp_path) as cluster:
         cluster.create()
@@ -121,6 +122,7 @@ def test_certificate_of_a_client_joins_only_with_roots_permission_and_only_once(
 
 @pytest.mark.full
 @pytest.mark.always
+@pytest.mark.rotating
 def test_peers_get_their_own_ca_without_a_failed_write_and_repairs_become_automatic(tmp_path):
     secret = str(tmp_path / "peers.pem")
     with machines_with_one_ca(tmp_path) as cluster:

@@ -64,6 +64,7 @@ def test_restore_keeps_the_sources_lack_of_authentication_and_retention(tmp_path
 
 @pytest.mark.live
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_enable_auth_that_is_added_after_a_restore_takes_effect(tmp_path, snapshot):
     with machines(tmp_path, 1) as cluster:
         launch(cluster)
@@ -79,6 +80,7 @@ def test_enable_auth_that_is_added_after_a_restore_takes_effect(tmp_path, snapsh
 @pytest.mark.live
 @pytest.mark.full
 @pytest.mark.always
+@pytest.mark.rotating
 def test_three_members_get_keyspaces_and_settings_and_a_replaced_one_enables_nothing(tmp_path):
     with start_in_process() as source:
         fill(source.address)
@@ -218,6 +220,7 @@ def test_member_that_crashed_within_its_commit_completes_the_restore_for_all(tmp
 
 @pytest.mark.live
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_bad_source_or_caller_is_rejected_and_leaves_the_member_waiting(tmp_path, snapshot):
     data = snapshot.read_bytes()
     (tmp_path / "truncated").write_bytes(data[: len(data) // 2])
@@ -263,6 +266,7 @@ def test_only_root_and_the_allowed_name_may_restore(caller, allowed_name):
 
 @pytest.mark.live
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("source", ["backup", pytest.param("snapshot.db", marks=pytest.mark.full)])
 def test_restore_expects_the_sources_backup_and_names_its_other_settings(tmp_path, source):
     with (

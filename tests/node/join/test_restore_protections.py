@@ -67,6 +67,7 @@ def revoking(tmp_path_factory):
     return backup, revision, expected
 
 
+@pytest.mark.rotating
 def test_restore_to_an_earlier_moment_adds_the_later_revocations(tmp_path, revoking):
     backup, revision, expected = revoking
     with waiting_member(tmp_path) as cluster:
@@ -78,6 +79,7 @@ def test_restore_to_an_earlier_moment_adds_the_later_revocations(tmp_path, revok
         assert restore(cluster, f"--from={backup} --to-revision={revision} --yes")["revocations"] == []
 
 
+@pytest.mark.rotating
 def test_retired_keyspace_gets_its_later_revocations_before_its_activation(tmp_path, revoking):
     backup, revision, expected = revoking
     with waiting_member(tmp_path) as cluster:
@@ -93,6 +95,7 @@ def test_standby_from_an_earlier_moment_stays_exact(tmp_path, revoking):
         assert revocations_of(cluster.members[0]) == set()
 
 
+@pytest.mark.rotating
 def test_revocation_that_does_not_fit_is_listed(tmp_path, revoking, monkeypatch):
     backup, revision, _ = revoking
     with waiting_member(tmp_path) as cluster:
@@ -105,6 +108,7 @@ def test_revocation_that_does_not_fit_is_listed(tmp_path, revoking, monkeypatch)
         assert 'Revoked the name "thief-2" in keyspace "shop" again' in result.out
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("keyspace", ["", "shop"])
 def test_moment_before_authentication_needs_a_flag(tmp_path, keyspace):
     backup, selection = tmp_path / "backup", f"--keyspace={keyspace}" if keyspace else ""
@@ -145,6 +149,7 @@ def damaged(tmp_path_factory):
     return backup
 
 
+@pytest.mark.rotating
 def test_script_restores_a_damaged_backup_only_with_a_flag(tmp_path, damaged):
     with waiting_member(tmp_path) as cluster:
         for flags in ("", "--yes"):
@@ -155,6 +160,7 @@ def test_script_restores_a_damaged_backup_only_with_a_flag(tmp_path, damaged):
         assert cluster.client.get("k").value == b"1"
 
 
+@pytest.mark.rotating
 def test_prompt_lists_what_a_damaged_backup_lacks(tmp_path, damaged):
     with waiting_member(tmp_path) as cluster:
         result = ctl(cluster.members[0], f"{INIT} --from={damaged}", respond=lambda: "yes\n")
@@ -166,6 +172,7 @@ def test_export_reports_what_a_damaged_backup_lacks(tmp_path, damaged):
     assert "later writes may be missing" in omission
 
 
+@pytest.mark.rotating
 def test_repeated_restore_adds_the_revocations_although_the_backup_follows_the_new_cluster(
     tmp_path, revoking, monkeypatch
 ):

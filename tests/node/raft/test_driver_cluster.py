@@ -203,6 +203,7 @@ def test_proposals_over_held_bytes_limit_are_rejected(group: Group, monkeypatch:
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_burst_of_large_writes_waits_for_a_slow_quorum_at_the_smallest_memory_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

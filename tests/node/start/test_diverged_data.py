@@ -14,6 +14,7 @@ PASSED = "initial corruption checking passed; no corruption"
 GATE = {"feature-gates": "InitialCorruptCheck=true", "corrupt-check-time": "500ms"}
 
 
+@pytest.mark.rotating
 def test_initial_corrupt_check_stops_member_with_diverged_data() -> None:
     with running_cluster(Kind.KVORUM, 2, GATE) as cluster:
         first, second = cluster.members

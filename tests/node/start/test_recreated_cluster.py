@@ -9,6 +9,7 @@ from tests.servers import start_kvorum_cluster
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 
+@pytest.mark.rotating
 def test_wiping_members_one_by_one_with_new_token_forms_new_cluster():
     with start_kvorum_cluster() as cluster:
         old = call_json(cluster.addresses[0], "/v3/kv/put", {"key": "aw=="}, 30)["header"]["cluster_id"]

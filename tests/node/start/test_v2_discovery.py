@@ -57,6 +57,7 @@ def failure(member):
     return member.log_records("discovery failed")[-1]["error"]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("service", "kind"),
     [
@@ -81,6 +82,7 @@ def test_three_members_bootstrap_with_the_ids_of_etcd(services, launch, service,
     }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("service", [Kind.ETCD, pytest.param(Kind.KVORUM, marks=pytest.mark.full)])
 @pytest.mark.real_exec
 def test_reused_discovery_url_fails_as_full_or_duplicate_or_falls_back_to_proxy(services, launch, service):

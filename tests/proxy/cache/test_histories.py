@@ -285,6 +285,7 @@ def plant_skipped_watch_check(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Group, "on_interrupted", lambda self, upstream: None)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("plant", "problem"),
     [

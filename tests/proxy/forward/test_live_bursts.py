@@ -32,6 +32,7 @@ class SocketCore:
         return data
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("target", ["member", "proxy"])
 def test_hundred_interleaved_writes_of_one_mebibyte_all_succeed(kvorum_server, target):
     request = DeleteRangeRequest(key=bytes(1 << 20)).SerializeToString()  # logged, but not stored

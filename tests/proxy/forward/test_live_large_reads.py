@@ -70,6 +70,7 @@ def bounded_memory(server: Server) -> Iterator[None]:
     assert max(peak_bytes(pid) - peak for pid, peak in before.items()) < 5 * LIST_BYTES
 
 
+@pytest.mark.rotating
 def test_a_burst_of_lists_has_bounded_memory_and_fails_no_put(server: Server) -> None:
     with (
         bounded_memory(server),
@@ -95,6 +96,7 @@ def test_proxy_with_free_memory_repeats_no_list_of_a_burst(servers: dict[str, Se
     assert (sent_bytes() - before) // len(VALUE) == sum(limits)  # the rest is framing and health checks
 
 
+@pytest.mark.rotating
 def test_large_transactions_and_many_large_gets_all_succeed(server: Server) -> None:
     with Api(server.address) as api, ThreadPoolExecutor(3) as threads:
         txns = [threads.submit(list_keys, api, TxnRequest(success=[{"request_range": LIST}])) for _ in range(3)]
@@ -113,6 +115,7 @@ def test_stalled_client_does_not_block_other_large_reads(servers: dict[str, Serv
         assert [list_keys(api) for _ in range(3)] == [KEYS] * 3
 
 
+@pytest.mark.rotating
 def test_a_range_stream_waits_for_a_slow_client(server: Server) -> None:
     async def keys() -> list[bytes]:
         channel = Channel(server.address)

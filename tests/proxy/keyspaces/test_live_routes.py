@@ -81,6 +81,7 @@ def reload(proxy):
     wait_until(lambda: len(proxy.log_records("reloaded")) > count, "the reload")
 
 
+@pytest.mark.rotating
 def test_writes_watch_and_queued_lock_survive_two_keyspace_moves(deployment, proxy):
     deployment.run(0, "create", "moving")
     with deployment.client(proxy, "moving") as db:
@@ -305,6 +306,7 @@ def test_force_promoted_copy_is_routed_to_despite_missed_epochs(deployment, prox
         assert db.get("k").value == b"early"
 
 
+@pytest.mark.rotating
 def test_frozen_keyspaces_do_not_delay_the_large_reads_of_others(deployment, proxy):
     names = ("frozen0", "frozen1")
     listing = TxnRequest(success=[{"request_range": {"key": b"a", "range_end": b"z"}}])

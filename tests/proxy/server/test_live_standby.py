@@ -25,6 +25,7 @@ __all__ = ["long_probes"]
 FLAGS = {"bcrypt-cost": "4"}
 
 
+@pytest.mark.rotating
 @pytest.mark.usefixtures("long_probes")
 def test_writes_watches_and_locks_continue_at_the_new_cluster():
     with contextlib.ExitStack() as stack:

@@ -23,6 +23,7 @@ tenants:
 """
 
 
+@pytest.mark.rotating
 def test_byte_rate_and_lease_limits_are_enforced_and_exported_as_metrics() -> None:
     with running_secure_cluster(COMMON_FLAGS, ["a", "counter"]) as cluster, Port() as port:
         file, url = cluster.directory / "tenants.yaml", f"http://127.0.0.1:{port.number}"

@@ -49,6 +49,7 @@ class History:
             self.known[key] = max(self.known[key], kv.mod_revision)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(25))
 def test_random_calls_through_three_leasing_proxies_are_linearizable(seed: int) -> None:
     world = World(3, seed)

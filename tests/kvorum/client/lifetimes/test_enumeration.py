@@ -137,6 +137,7 @@ def test_recipe_cancelled_at_each_await_leaves_nothing_and_works_again(kind, add
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @strides(7)
 @pytest.mark.parametrize("kind", ASYNC)
 def test_client_cancelled_from_each_await_on_cleans_up_before_it_closes(kind, address, admin, stride):
@@ -173,6 +174,7 @@ def failing_call(point, fault):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("fault", ["rejected", pytest.param("unanswered", marks=pytest.mark.full)])
 @pytest.mark.parametrize("kind", ASYNC)
 def test_recipe_failing_at_each_call_leaves_nothing_and_works_again(kind, address, admin, fault):
@@ -211,6 +213,7 @@ def interrupting(point, exception):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @strides(31)
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::ResourceWarning")
 @pytest.mark.parametrize("kind", BLOCKING)

@@ -72,6 +72,7 @@ def output(program, address, host):
     return result.stdout.split()
 
 
+@pytest.mark.rotating
 @with_and_without_hook
 @pytest.mark.parametrize(
     "host", ["threads", pytest.param("gevent", marks=pytest.mark.full), pytest.param("asyncio", marks=pytest.mark.full)]
@@ -140,12 +141,14 @@ with db.live("preloaded") as live, db.lock("preloading", ttl=600) as lock:
 """
 
 
+@pytest.mark.rotating
 @with_and_without_hook
 @pytest.mark.parametrize("host", ["threads", "gevent"])
 def test_child_reads_current_live_values_at_once_and_competes_for_its_parents_lock(address, host, fork):
     assert output(fork + PRELOADED, address, host) == ["new", "False", "True"]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("host", ["threads", "gevent"])
 def test_waiting_watches_continue_after_a_fork_without_hooks(address, host):
     """Threads start at the child's first use of the client. Greenlets need none."""
@@ -217,6 +220,7 @@ USES = (
 )
 
 
+@pytest.mark.rotating
 def test_any_first_use_after_a_fork_in_c_is_correct_and_spares_the_parents_connections(address):
     assert output(FORK_IN_C + FIRST_USES, address, ";".join(USES)) == ["done"]
 
@@ -261,6 +265,7 @@ print("done")
 """
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("fork", ["", FORK_IN_C], ids=["os.fork", "fork in C"])
 def test_async_client_works_in_the_new_loop_of_a_child_and_spares_the_parents_loop(address, fork):
     assert output(fork + IDLE_LOOP, address, "threads") == ["done"]

@@ -67,6 +67,7 @@ def test_prometheus_samples_are_parsed_and_summed_by_label():
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_check_perf_and_datascale_run_and_clean_up_their_keys(capfdbinary):
     with start_kvorum() as server:
         endpoints = f"--endpoints={server.address}"

@@ -71,6 +71,7 @@ class Operator:
         return [one["name"] for one in json.loads(self.run(f"{line} -w json"))["keyspaces"]]
 
 
+@pytest.mark.rotating
 def test_only_keyspaces_that_a_restore_has_retired_are_reported_and_promoted(tmp_path):
     with start_kvorum() as source:
         operator = Operator(source)

@@ -22,6 +22,7 @@ async def write_each_second(world, count, times):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("error_ms", [MONTH_MS, -MONTH_MS], ids=["ahead", "behind"])
 @pytest.mark.parametrize("restarts", ["", "before", "after", "before and after"])
 @simulated
@@ -108,6 +109,7 @@ def test_calendar_replaces_the_offsets_of_wrong_eras(eras, expected):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("is_monotonic_fast", [True, False], ids=["both clocks are fast", "only the wall clock"])
 @simulated

@@ -124,6 +124,7 @@ async def test_copy_by_the_manual_is_not_taken_for_a_loss(clusters, tmp_path):
         await (await following(world)).stop()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(("request_s", "commit_s"), [(0.5, 0.4), (2, 0.4), (0.5, 0.1)])
 @simulated
 async def test_slow_reader_opens_what_was_newest_at_its_start(clusters, request_s, commit_s):

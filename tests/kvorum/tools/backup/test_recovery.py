@@ -49,6 +49,7 @@ def backed_up_time(source, name, has_state=lambda: True):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "command", ["backup export --from={backup}", pytest.param("snapshot save", marks=pytest.mark.full)]
 )

@@ -28,6 +28,7 @@ from tests.kvorum.tools.replication.harness import simulated
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("restart", ["none", "with the reserve", "without a reserve"])
 @simulated
 async def test_full_store_is_pruned_once_a_base_expires(clusters, tmp_path, restart):
@@ -76,6 +77,7 @@ async def test_full_store_without_an_expired_base_is_reported_and_a_shorter_rete
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize(("limit", "listing_s"), [(0, 0), (20, 0), (inf, 40)], ids=["empty", "short", "slow"])
 @simulated
 async def test_backup_continues_prunes_and_exports_whatever_the_store_lists(clusters, tmp_path, limit, listing_s):

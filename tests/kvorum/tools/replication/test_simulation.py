@@ -85,6 +85,7 @@ def sweep(scenario, kind, fault):
                     simulate(scenario(kind, seed, {step: fault}, abort_first))
 
 
+@pytest.mark.rotating
 @both_sources
 @pytest.mark.parametrize("fault", Process.FAULTS)
 @pytest.mark.parametrize("scenario", [faulty_cutover, faulty_abort])

@@ -268,6 +268,7 @@ def test_sliced_past_range_fails_if_compacted_midway(large: StoreUnderTest) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("fields", [{}, {"sort_target": "VALUE", "sort_order": "DESCEND"}], ids=["keys", "sorted"])
 def test_range_over_large_values_uses_byte_bounded_slices(tmp_path: Path, fields: dict[str, Any]) -> None:
     """Rows can be 1.5 MiB, so a slice bounded only by row count would take a tenth of a second."""

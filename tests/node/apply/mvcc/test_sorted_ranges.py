@@ -47,6 +47,7 @@ def finish(read):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("target", FIELDS)
 @pytest.mark.parametrize("order", ["ASCEND", "DESCEND"])
 @pytest.mark.parametrize("limit", [20, 600])

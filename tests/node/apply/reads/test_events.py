@@ -141,6 +141,7 @@ def test_previous_values_of_imported_keys_are_complete(
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(12))
 def test_cached_rows_of_a_deletion_give_the_same_events_as_history(db, monkeypatch, seed):
     random = Random(seed)

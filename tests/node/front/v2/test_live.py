@@ -106,6 +106,7 @@ def test_slow_streaming_watcher_catches_up_or_is_closed_without_gaps(db):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_recursive_listing_of_40_mb_is_complete(db):
     for number in range(600):
         db.set(f"/large/{number % 20}/{number}", "v" * (100_000 if number < 400 else 1))

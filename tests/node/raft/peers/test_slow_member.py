@@ -76,6 +76,7 @@ def test_entries_over_queue_limit_are_dropped_and_peer_is_reported_unreachable(m
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("follows", ["empty append", "proposal"])
 def test_large_messages_neither_drop_the_next_one_nor_delay_a_probe(follows: str) -> None:
     async def test() -> None:

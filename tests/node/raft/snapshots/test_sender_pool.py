@@ -360,6 +360,7 @@ def test_retry_back_off_doubles_up_to_30_seconds() -> None:
     assert BACKOFF.after_failures(1000) == 30
 
 
+@pytest.mark.rotating
 def test_each_result_is_reported_and_success_resets_failure_streak(
     tmp_path: Path, checkpoint: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

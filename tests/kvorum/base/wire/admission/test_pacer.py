@@ -148,6 +148,7 @@ ENVIRONMENTS = pytest.mark.parametrize(
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @ENVIRONMENTS
 def test_most_of_the_peak_rate_completes_in_an_overload_and_rejections_end_with_it(sync_s, link_s):
     cluster = Cluster(sync_s, link_s)
@@ -192,6 +193,7 @@ def stalls(cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @ENVIRONMENTS
 @pytest.mark.parametrize(
     "load", [workers(64), workers(1024), bursts, slower_disk, stalls], ids=["64", "1024", "bursts", "slower", "stalls"]

@@ -183,6 +183,7 @@ def check_outcomes(world, quiet_clients, tenants):
         )
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", HEAVY, ids=lambda kind: kind.__name__)
 def test_each_heavy_client_harms_only_itself(kind):
     run_mix(0, [kind])
@@ -266,6 +267,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("fault", FAULTS)
 def test_planted_fault_is_found(fault, monkeypatch):
     target, name, value, kind, finding = FAULTS[fault]

@@ -39,6 +39,7 @@ def handshake_error(purpose, tested, plain, host):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("purpose", [SERVER, CLIENT], ids=lambda purpose: purpose.name)
 def test_handshake_check_and_startup_agree_and_explain_each_difference(files, purpose):
     for name, case in cases().items():

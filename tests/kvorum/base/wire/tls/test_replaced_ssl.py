@@ -144,6 +144,7 @@ def test_client_under_eventlet_writes_only_to_a_matching_host(run_program):
 @pytest.mark.live
 @pytest.mark.real_exec
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("is_late", [False, True], ids=["before_import", "after_import"])
 @pytest.mark.parametrize("library", PATCHES)
 def test_every_dialer_checks_the_server_under_a_replacement(run_program, library, is_late):

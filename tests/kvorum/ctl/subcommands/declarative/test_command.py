@@ -112,6 +112,7 @@ def fail_after(patch, steps, error):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.rounds
 def test_member_reaches_random_states_despite_interruptions_and_lost_responses(member, command, monkeypatch):
     rng = random.Random(seed())

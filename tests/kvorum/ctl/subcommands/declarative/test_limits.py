@@ -49,6 +49,7 @@ CASES = {
 
 @pytest.mark.live
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("case", CASES)
 def test_largest_file_that_passes_the_dry_run_is_applied(case, tmp_path, monkeypatch):
     flags, limit, text_of = CASES[case]

@@ -149,6 +149,7 @@ def run_until_killed(site, number):
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("before", [None, b"old"])
 @pytest.mark.live

@@ -83,6 +83,7 @@ def is_serving(visitor):
         return False
 
 
+@pytest.mark.rotating
 def test_nginx_serves_through_a_change_a_bad_value_an_outage_and_a_start_during_it(tmp_path, port):
     site = tmp_path / "conf.d" / "site.conf"
     site.parent.mkdir()

@@ -189,6 +189,7 @@ def test_migrate_into_v3_reports_existing_and_raced_keys_unless_overwrite_is_set
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 @pytest.mark.parametrize("into", ["v2", "v3"])
 def test_migrate_reports_oversized_binary_and_missing_keys_as_not_copied(pair, into):
     long = "/" + "n" * 200_000
@@ -308,6 +309,7 @@ def test_migrate_from_kvorum_works_with_mtls_and_auth_on_both_sides(tmp_path, si
 
 
 @pytest.mark.slow
+@pytest.mark.rotating
 def test_migrate_reports_target_auth_that_is_weaker_than_the_source():
     with start_etcd(FLAGS) as source, start_in_process(FLAGS) as target, closing(Pair(source, target)) as pair:
         revoke = {"role": "guest", "revoke": {"kv": {"read": ["/*"], "write": ["/*"]}}}
