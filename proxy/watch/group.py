@@ -47,6 +47,9 @@ if TYPE_CHECKING:
 CATCH_UP_WAIT_S: Final = 1.0
 """How long a new watch waits for another's catch-up to fill the buffer, before it starts its own."""
 
+STEP_REPLAYS: Final = 8
+"""The streams to which the end of a catch-up replays the buffer at once."""
+
 _STALE_STARTS: Final = 64
 
 
@@ -468,7 +471,7 @@ class Group:
             self._drop_if_empty(cohort)
         self._promote()
         for stream in streams:
-            stream.resume()
+            self.hub.resume_later(stream)
         self.release()
 
     def _deliver_to_future(self, batch: Batch) -> None:
@@ -549,12 +552,22 @@ class Group:
             return
         if next_revision > self.buffer.floor:
             self._close_upstream(cohort)
-            for stream, ids in cohort.take_members().items():
-                self._join(stream, ids, next_revision)
+            self._join_all(cohort, next_revision)
             return
         if (existing := self.behind.setdefault((next_revision, cohort.is_resumed), cohort)) is not cohort:
             existing.merge(cohort)
             self._close_upstream(cohort)
+
+    def _join_all(self, cohort: Cohort, next_revision: int) -> None:
+        """Moves a cohort that has reached the buffer. If many streams need its events, they get them in steps."""
+        members = cohort.take_members()
+        needs_steps = len(members) > STEP_REPLAYS and self.buffer.has_events_from(next_revision)
+        for stream, ids in members.items():
+            if needs_steps:
+                self._park(stream, ids, next_revision)
+                self.hub.resume_later(stream)
+            else:
+                self._join(stream, ids, next_revision)
 
     def _remove_behind(self, cohort: Cohort) -> None:
         if self.behind.get(key := (cohort.next_revision, cohort.is_resumed)) is cohort:

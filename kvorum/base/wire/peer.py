@@ -11,6 +11,8 @@ from kvorum.base.wire.admission.accounts import UNCHARGED, Account
 from kvorum.errors import Status
 
 if TYPE_CHECKING:
+    from kvorum.base.tenancy.time_slices import TimeShare
+    from kvorum.base.wire.grpc.tenant_input import InputShare
     from kvorum.base.wire.tls.issuers import Issuers
 
 MAX_USER_AGENT_CHARS: Final = 128
@@ -29,6 +31,7 @@ class Session:
         "denied_authorities",
         "denied_keyspaces",
         "granted_leases",
+        "input_share",
         "is_unserved",
         "keyspace",
         "operators",
@@ -58,6 +61,13 @@ class Session:
         """The root users of the default keyspace who have opened streams in named keyspaces."""
         self.watch_secret = b""
         """A member signs a proxy's watch grants with it."""
+        self.input_share: InputShare | None = None
+        """That of the connection's tenant, while it is connected."""
+
+    @property
+    def tenant_time(self) -> TimeShare | None:
+        """The time in which work for this client runs, if the server shares its time among tenants."""
+        return None if self.input_share is None else self.input_share.limited_time
 
 
 class Peer:

@@ -15,7 +15,7 @@ from kvorum.base.protocol.fields import complete_fields_end, field_at
 from kvorum.base.wire.exchange import Exchange
 from kvorum.base.wire.grpc import codec
 from kvorum.pb.pool import is_repeated
-from kvorum.server.json_api.call import LARGE_BODY_BYTES, CallSettings
+from kvorum.server.json_api.call import LARGE_BODY_BYTES, THREAD_THRESHOLD_BYTES, CallSettings
 from kvorum.server.json_api.messages import encode, to_dict
 
 PIECE_BYTES: Final = 256 << 10
@@ -103,8 +103,11 @@ class Transcoder:
 
 
 class JsonWriter:
-    """Converts queued output in a thread, and writes it. `on_output` precedes each write, and `on_idle` follows the
-    last. The owner must drop the writer, which refers to it, when it is idle or the client has disconnected."""
+    """Converts queued output, and writes it: a tenant's small pieces in steps of its time, and all others in a thread.
+
+    `on_output` precedes each write, and `on_idle` follows the last. The owner must drop the writer, which refers to it,
+    when it is idle or the client has disconnected.
+    """
 
     def __init__(
         self,
@@ -140,7 +143,16 @@ class JsonWriter:
             self._convert()
 
     def _convert(self) -> None:
-        self._settings.run_in_thread(partial(self._transcoder.feed, self._pieces[0]), self._on_converted)
+        piece = self._pieces[0]
+        tenant_time = self._exchange.peer.session.tenant_time
+        if tenant_time is not None and len(piece) <= THREAD_THRESHOLD_BYTES:
+            tenant_time.defer(self._convert_in_step)
+        else:
+            self._settings.run_in_thread(partial(self._transcoder.feed, piece), self._on_converted)
+
+    def _convert_in_step(self) -> None:
+        if not self._exchange.ended:
+            self._on_converted(self._transcoder.feed(self._pieces[0]))
 
     def _on_converted(self, json: bytes) -> None:
         if not self._exchange.ended:

@@ -17,7 +17,7 @@ from kvorum.node.watch import large, registry
 from kvorum.proxy.forward import pools
 from kvorum.proxy.lease import encoding
 from kvorum.proxy.settings import dialing
-from kvorum.proxy.watch import buffer, hub, oversized, progress, requests, session, stream, upstream_stream
+from kvorum.proxy.watch import buffer, group, hub, oversized, progress, requests, session, stream, upstream_stream
 from kvorum.server.watch import stream as base_stream
 
 
@@ -59,6 +59,7 @@ _CHOICES: tuple[tuple[tuple[Any, ...], str, tuple[Any, ...]], ...] = (
     ((requests,), "STEP_RESPONSES", (1, 2, 64)),
     ((server, stepped_writes), "STEP_CONNECTIONS", (1, 16)),
     ((server_connection,), "STEP_STREAMS", (1, 64)),
+    ((group,), "STEP_REPLAYS", (0, 8)),
 )
 """The objects that have a constant, its name, and the values to choose from. Add new ones at the end, so that
 each seed keeps its other values."""

@@ -122,6 +122,7 @@ class GrpcProtocol(asyncio.Protocol):
         share = self._input_share
         if tenant != (None if share is None else share.tenant):
             share = self._input_share = tenants.move(share, tenant)
+            self.peer.session.input_share = share
             self.connection.time_share = None if share is None else share.time
             self.connection.gate.account.move_to(tenant or "")
             if tenant is not None and share is None:
@@ -199,6 +200,7 @@ class GrpcProtocol(asyncio.Protocol):
         self._server.remove(self)
         if self._input_share is not None and self._server.tenant_input is not None:
             self._server.tenant_input.leave(self._input_share)
+            self.peer.session.input_share = None
         self.connection.on_connection_lost("connection lost" if exc is None else str(exc))
         self._server.flush()
 

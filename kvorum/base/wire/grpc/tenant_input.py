@@ -4,6 +4,8 @@ One socket read can hold thousands of requests. A tenant's connections are there
 alternate among them and count against the tenant's `TimeShare`.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Hashable
 from typing import Final, Protocol
 
@@ -28,12 +30,18 @@ class Connection(Protocol):
 class InputShare:
     """The connections of one tenant."""
 
-    __slots__ = ("connections", "tenant", "time")
+    __slots__ = ("_tenants", "connections", "tenant", "time")
 
-    def __init__(self, tenant: Hashable, time: TimeShare) -> None:
+    def __init__(self, tenants: TenantInput, tenant: Hashable, time: TimeShare) -> None:
+        self._tenants = tenants
         self.tenant = tenant
         self.time = time
         self.connections = 0
+
+    @property
+    def limited_time(self) -> TimeShare | None:
+        """The tenant's time, or None while the server has no tenants and nothing runs in steps."""
+        return self.time if self._tenants.has_tenants else None
 
 
 class TenantInput:
@@ -66,7 +74,7 @@ class TenantInput:
         share = self._shares.get(tenant)
         if share is None:
             time = TimeShare(self._slices, tenant=getattr(tenant, "name", ""))
-            share = self._shares[tenant] = InputShare(tenant, time)
+            share = self._shares[tenant] = InputShare(self, tenant, time)
         elif share.connections >= self._max_connections(tenant):
             return None
         share.connections += 1

@@ -162,6 +162,9 @@ class Http1Connection(asyncio.Protocol):
     def eof_received(self) -> bool:
         if self._sliced is not None and self._sliced.defer_eof():
             return True
+        return self.receive_eof()
+
+    def receive_eof(self) -> bool:
         if self._state is State.UPGRADED:
             return bool(self._upgraded_protocol.eof_received())
         if self._state is State.LINGERING:

@@ -6,7 +6,7 @@ One socket read can hold thousands of pipelined requests, or of messages of a JS
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from enum import Enum, auto
 from typing import Any, Protocol
 
@@ -23,7 +23,8 @@ class SlicedConnection(Connection, Protocol):
 
     def receive(self, data: bytes) -> None: ...
 
-    def eof_received(self) -> bool: ...
+    def receive_eof(self) -> bool:
+        """Returns whether the transport stays open."""
 
     def pause_for_tenant(self) -> None: ...
 
@@ -60,7 +61,7 @@ class SlicedInput:
             return
         tenant = self._tenants.tenant_of(connection)
         if tenant != (None if self._share is None else self._share.tenant):
-            self._share = self._tenants.move(self._share, tenant)
+            self._move_to(connection, tenant)
             if tenant is not None and self._share is None:  # the tenant has too many connections
                 connection.abort()
                 return
@@ -73,9 +74,15 @@ class SlicedInput:
             connection.pause_for_tenant()
 
     def defer_eof(self) -> bool:
-        """Returns whether held input precedes the end. If so, the connection gets the end after it."""
-        self._is_followed_by_eof = bool(self._held)
-        return self._is_followed_by_eof
+        """Returns whether the connection gets the end of its input in a step of the tenant's time, after the held
+        input. A fleet may leave at once."""
+        if self._held:
+            self._is_followed_by_eof = True
+            return True
+        if self._share is None or not self._tenants.has_tenants:
+            return False
+        self._share.time.call(self._deliver_eof)
+        return True
 
     def resume(self) -> None:
         if self._state is _State.BLOCKED and self._connection is not None and self._connection.takes_input:
@@ -103,13 +110,22 @@ class SlicedInput:
             return
         self._state = _State.EMPTY
         connection.resume_for_tenant()
-        if self._is_followed_by_eof and not connection.eof_received():
+        if self._is_followed_by_eof:
+            self._deliver_eof()
+
+    def _deliver_eof(self) -> None:
+        connection = self._connection
+        if connection is not None and not connection.receive_eof():
             connection.transport.close()
 
+    def _move_to(self, connection: SlicedConnection, tenant: Hashable | None) -> None:
+        self._share = connection.peer.session.input_share = self._tenants.move(self._share, tenant)
+
     def close(self) -> None:
-        self._connection = None
+        connection, self._connection = self._connection, None
         self._held.clear()
-        self._share = self._tenants.move(self._share, None)
+        if connection is not None:
+            self._move_to(connection, None)
 
 
 class SharedPauses:
