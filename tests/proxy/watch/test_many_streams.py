@@ -4,7 +4,8 @@ from itertools import pairwise
 
 import pytest
 
-from kvorum.proxy.watch import hub
+from kvorum.pb.rpc_pb2 import WatchResponse
+from kvorum.proxy.watch import group, hub
 from tests.node.watch.assembly import create_watch, revisions
 from tests.proxy.watch.many_watches import STEP_WATCHES, proxy_world, set_small_limits, small_client
 
@@ -19,7 +20,7 @@ def small_limits(monkeypatch):
 
 
 def group_sizes(world):
-    return sorted(group.size for group in world.hub.groups.values())
+    return sorted(each.size for each in world.hub.groups.values())
 
 
 @pytest.mark.parametrize(("is_named_keyspace", "sizes"), [(True, [2, 4, 4]), (False, [CLIENTS])])
@@ -68,7 +69,7 @@ def test_only_the_group_that_takes_new_watches_retains_the_history():
         client.create(b"key", start_revision=first)
         world.run()
         assert revisions(client.take()) == [first]
-    retaining = [group.size for group in world.hub.groups.values() if group.buffer.has_events_from(first)]
+    retaining = [each.size for each in world.hub.groups.values() if each.buffer.has_events_from(first)]
     assert retaining == [CLIENTS % GROUP_WATCHES]
 
 
@@ -107,6 +108,31 @@ def test_watches_that_wait_for_a_catch_up_resume_in_steps():
             upstream.step_replies()
         world.step_soon()
         served.append(sum(bool(client.buffer) for client in clients))
+    assert max(after - before for before, after in pairwise(served)) == 1
+    assert [revisions(client.take()) for client in clients] == [[second]] * CLIENTS
+
+
+def test_streams_that_end_a_catch_up_together_get_the_buffer_in_steps(monkeypatch):
+    monkeypatch.setattr(group, "STEP_REPLAYS", CLIENTS - 1)
+    world = proxy_world()
+    first = world.put(b"key")
+    clients = [world.open() for _ in range(CLIENTS)]
+    for client in clients:
+        client.create(b"key", start_revision=first)
+    while not all(client.buffer for client in clients):
+        world.step_soon()
+        world.upstream.step_calls()
+    assert [[reply.created for reply in client.take()] for client in clients] == [[True]] * CLIENTS
+    (shared,) = world.hub.groups.values()
+    (behind,) = shared.behind.values()
+    second = world.put(b"key")
+    kv = {"key": b"key", "mod_revision": second}
+    shared.on_events(WatchResponse(events=[{"kv": kv}]))
+    shared.advance(behind, first + 1)
+    served = [0]
+    for _ in range(2 * CLIENTS):
+        served.append(sum(bool(client.buffer) for client in clients))
+        world.step_soon()
     assert max(after - before for before, after in pairwise(served)) == 1
     assert [revisions(client.take()) for client in clients] == [[second]] * CLIENTS
 

@@ -301,12 +301,15 @@ class GrpcProtocol(asyncio.Protocol):
         if not connection.queued_bytes:
             return
         kernel_bytes = kernel_output_bytes(self._transport)
-        received_bytes = connection.sent_data_bytes - self._transport.get_write_buffer_size() - (kernel_bytes or 0)
+        buffered_bytes = self._transport.get_write_buffer_size()
+        received_bytes = connection.sent_data_bytes - buffered_bytes - (kernel_bytes or 0)
+        awaits_refill = connection.transport is not None and kernel_bytes == 0 and buffered_bytes > 0
         for stream in connection.streams.values():
             if stream.queue is not None:
                 # A stream that has a window only waits for its turn, as long as the connection moves.
                 sent_bytes = stream.dequeued_bytes + (received_bytes if stream.send_window > 0 else 0)
-                drop = partial(self._drop_response, stream)
+                awaits_server = awaits_refill and stream.send_window > 0
+                drop = None if awaits_server else partial(self._drop_response, stream)
                 is_coarse = kernel_bytes is None and stream.send_window > 0
                 yield Backlog(stream, stream.account, sent_bytes, stream.queue, drop, is_coarse=is_coarse)
 

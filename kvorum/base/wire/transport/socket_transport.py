@@ -313,13 +313,17 @@ class SocketTransport(asyncio.Transport):
     # For the pool.
 
     def backlogs(self) -> Iterator[Backlog]:
-        """Less than a step of progress is no backlog: a healthy client always has a little in flight."""
+        """Less than a step of progress is no backlog: a healthy client always has a little in flight.
+
+        A client that has emptied the kernel's queue waits for a busy server, so it cannot stall.
+        """
         reported_bytes = kernel_output_bytes(self)
         kernel_bytes, is_coarse = reported_bytes or 0, reported_bytes is None
         if kernel_bytes + self.get_write_buffer_size() >= STALL_BYTES:
             pieces = (self._unsent, *(self._queue or ()))
             read_bytes = self._tracked_bytes + self._untracked_bytes - kernel_bytes
-            yield Backlog(self, self._account, read_bytes, pieces, self._drop_output, kernel_bytes, is_coarse=is_coarse)
+            drop = None if reported_bytes == 0 else self._drop_output
+            yield Backlog(self, self._account, read_bytes, pieces, drop, kernel_bytes, is_coarse=is_coarse)
 
     def _drop_output(self) -> None:
         reject(Reason.STALLED_RESPONSE)

@@ -127,3 +127,24 @@ def test_connection_beyond_tenants_limit_is_closed(site):
     clients[0].connection.connection_lost(None)
     Client(site, "a").connection.data_received(REQUEST)
     assert site.handled == [*"aaba"]
+
+
+@in_loop
+def test_end_of_input_waits_for_its_tenants_time(site):
+    busy, leaving, quiet = Client(site, "noisy"), Client(site, "noisy"), Client(site, "quiet")
+    for client in (leaving, quiet):
+        client.connection.data_received(REQUEST)
+    busy.connection.data_received(REQUEST * 500)
+    assert leaving.connection.eof_received() and quiet.connection.eof_received()
+    assert (leaving.is_closed, quiet.is_closed) == (False, True)
+    site.most_requests_in_an_iteration(lambda: None)
+    assert leaving.is_closed
+
+
+@in_loop
+def test_session_has_its_tenants_time_until_the_connection_is_lost(site):
+    connection = Client(site, "tenant").connection
+    connection.data_received(REQUEST)
+    assert connection.peer.session.tenant_time is not None
+    connection.connection_lost(None)
+    assert connection.peer.session.tenant_time is None

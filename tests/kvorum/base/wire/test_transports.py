@@ -9,12 +9,16 @@ import ssl
 import struct
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from kvorum.base.wire.grpc import server_protocol
+from kvorum.base.wire.grpc.server_protocol import GrpcProtocol
+from kvorum.base.wire.server import Server
 from kvorum.base.wire.tls import client_context, server_context
-from kvorum.base.wire.transport import tls_transport
+from kvorum.base.wire.transport import socket_transport, tls_transport
 from kvorum.base.wire.transport.socket_transport import CHUNK_BYTES, SocketTransport
 from tests.kvorum.base.wire.serving import accept
 from tests.node.raft.peers.certificates import Authority
@@ -313,3 +317,24 @@ def test_server_sends_the_intermediate_certificate(tmp_path: Path, version: str,
             await poll_until(lambda: protocol.received == b"hello")
 
     run(test, "uvloop")
+
+
+@pytest.mark.parametrize(("kernel_bytes", "can_stall"), [(0, False), (1, True), (None, True)])
+def test_client_that_has_emptied_the_kernels_queue_cannot_stall(monkeypatch, kernel_bytes, can_stall) -> None:
+    """Its output then waits for the server, which may need seconds to refill thousands of sockets."""
+    for module in (socket_transport, server_protocol):
+        monkeypatch.setattr(module, "kernel_output_bytes", lambda _transport: kernel_bytes)
+
+    async def test() -> None:
+        async with listening(None) as port:
+            _, server = await port.connect()
+            server.transport.write(bytes(2 << 20))
+            protocol = GrpcProtocol(Server(unary={}, streams={}), server.transport, accepted_at=0.0)
+            protocol.connection.queued_bytes = 1
+            for number, send_window in enumerate((1, 0)):
+                stream = SimpleNamespace(queue=[b"x"], dequeued_bytes=0, send_window=send_window, account=None)
+                protocol.connection.streams[number] = stream
+            backlogs = [*server.transport.backlogs(), *protocol.backlogs()]
+            assert [backlog.drop is not None for backlog in backlogs] == [can_stall, can_stall, True]
+
+    run(test)
