@@ -14,6 +14,7 @@ from kvorum.base.wire.routes import Route
 from kvorum.errors import Code
 from kvorum.server.bodies import BodyTransfers
 from kvorum.server.json_api import messages as json_messages
+from kvorum.server.json_api.fan_out import FanOutLimit
 from kvorum.server.json_api.messages import JsonError
 from kvorum.server.json_api.objects import JsonObjectSplitter
 from kvorum.server.json_api.routes import JsonRoute
@@ -84,6 +85,7 @@ class CallSettings(NamedTuple):
     traffic: Traffic
     bodies: BodyTransfers
     json: compact_json.JsonLibrary
+    fan_out: FanOutLimit
 
     @property
     def max_json_bytes(self) -> int:

@@ -40,6 +40,7 @@ from kvorum.server.json_api.call import (
     respond_with_error,
     too_large_status,
 )
+from kvorum.server.json_api.fan_out import FanOutLimit
 from kvorum.server.json_api.pieces import JsonWriter, Transcoder
 from kvorum.server.json_api.routes import ROUTES, JsonRoute
 from kvorum.server.json_api.stream import BodyStream
@@ -77,7 +78,8 @@ class JsonGateway:
         self.routes.update({path: StreamRoute(path, stream_open) for path, stream_open in streams.items()})
         self.traffic = Traffic()
         bodies = BodyTransfers(pool or MemoryPool(call_later, time.monotonic))
-        self._settings = CallSettings(call_later, run_in_thread, message_bytes, self.traffic, bodies, json)
+        fan_out = FanOutLimit(call_later)
+        self._settings = CallSettings(call_later, run_in_thread, message_bytes, self.traffic, bodies, json, fan_out)
 
     def handle(self, request: Request) -> None:
         """Serves a request whose path begins with /v3/ or /v3beta/ (J16-J18)."""

@@ -37,7 +37,7 @@ class BodyStream(GatewayCall[StreamRoute]):
     """One streaming call over HTTP/1.1 (J23-J26), and the stream object that the service writes to.
 
     Headers are sent with the first message, so an earlier error can still set the HTTP status. Large messages are
-    converted in a thread, and those of a busy tenant in its next time slice. Later ones queue behind them.
+    converted in a thread, and those of a large fan-out in the tenant's time. Later ones queue behind them.
     """
 
     connection = None
@@ -148,25 +148,15 @@ class BodyStream(GatewayCall[StreamRoute]):
             self._fail(Code.RESOURCE_EXHAUSTED, "grpc: stream queue is full", CancelReason.OVERFLOW)
         elif self._held is not None:
             self._held.append(framed)
-        elif writer is None and len(framed) <= THREAD_THRESHOLD_BYTES:
-            self._send_small(framed)
+        elif writer is None and len(framed) <= THREAD_THRESHOLD_BYTES and self._may_convert_now():
+            self._send_headers(200, *REPLY_HEADERS)
+            self._exchange.write(self._transcoder.feed(framed))
         else:
             self._queue(framed)
 
-    def _send_small(self, framed: bytes) -> None:
-        """Writes at once, unless the client's tenant has used up its time: an event may concern thousands of streams,
-        and each converts it."""
-        tenant_time = self.peer.session.tenant_time
-        if tenant_time is None:
-            self._write(framed)
-        elif tenant_time.is_exhausted:
-            self._queue(framed)
-        else:
-            tenant_time.call_now(partial(self._write, framed))
-
-    def _write(self, framed: bytes) -> None:
-        self._send_headers(200, *REPLY_HEADERS)
-        self._exchange.write(self._transcoder.feed(framed))
+    def _may_convert_now(self) -> bool:
+        """False for the rest of a large fan-out, if that would delay other tenants."""
+        return self.peer.session.tenant_time is None or self._settings.fan_out.admits(self)
 
     def try_send_framed(self, framed: bytes, messages: int) -> bool:
         if is_writable := self.writable:

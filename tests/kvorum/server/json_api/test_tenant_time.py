@@ -11,11 +11,12 @@ from kvorum.base.wire.exchange import Request
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.pb.rpc_pb2 import WatchRequest, WatchResponse
 from kvorum.server.json_api.call import THREAD_THRESHOLD_BYTES
+from kvorum.server.json_api.fan_out import MAX_DIRECT_STREAMS
 from kvorum.server.json_api.gateway import JsonGateway
 from tests.fakes import Clock, pool_on
 from tests.http_fake import FakeExchange, FakeStreams, ManualThread
 
-FLEET = 100
+FLEET = 2 * MAX_DIRECT_STREAMS
 SLICE_MESSAGES = 8
 
 
@@ -24,14 +25,14 @@ class Site:
 
     def __init__(self):
         self.soon, self.exchanges = [], []
-        self.thread = ManualThread()
+        self.thread, self.clock = ManualThread(), Clock()
         slices = TimeSlices(self.soon.append, lambda: self.written / SLICE_MESSAGES * SLICE_S)
         self._tenants = TenantInput(slices, lambda _connection: None, lambda _tenant: FLEET)
         self.service = FakeStreams(WatchRequest)
         self._gateway = JsonGateway(
             unary={},
             streams={"/etcdserverpb.Watch/Watch": self.service},
-            call_later=Clock().call_later,
+            call_later=self.clock.call_later,
             run_in_thread=self.thread.run,
             message_bytes=1000,
             pool=pool_on(),
@@ -79,13 +80,24 @@ def test_event_reaches_a_fleet_in_slices_and_another_tenant_at_once(tenant):
     site = Site()
     quiet = site.watch("quiet")
     streams = fleet_with_event(site, tenant)
-    assert site.written <= SLICE_MESSAGES + 1 and not streams[-1].writable
+    assert site.written == MAX_DIRECT_STREAMS and not streams[-1].writable
+    site.clock.advance(0)
     quiet.send(event(1))
     assert received(site.exchanges[0]) == [1]
     assert max(site.run()) <= SLICE_MESSAGES + 1
     assert [received(exchange) for exchange in site.exchanges] == [[1]] * (FLEET + 1)
     assert all(stream.writable for stream in streams) and ("writable",) in site.service.events
     assert not site.thread.pending
+
+
+def test_few_streams_get_any_number_of_messages_at_once():
+    """They would otherwise be served as slow clients are, at a third of the speed."""
+    site = Site()
+    streams = [site.watch("busy") for _ in range(MAX_DIRECT_STREAMS)]
+    for number in (1, 2, 3):
+        for stream in streams:
+            stream.send(event(number))
+    assert [received(exchange) for exchange in site.exchanges] == [[1, 2, 3]] * len(streams)
 
 
 def test_server_without_tenants_writes_to_all_streams_at_once():
