@@ -5,11 +5,11 @@ from typing import Final
 from kvorum.base.timers import CallLater
 
 MAX_DIRECT_STREAMS: Final = 100
-"""Converting and writing a small message takes 50 to 200 us."""
+"""The streams that convert at once in one iteration. Converting and writing a small message takes 50 to 200 us."""
 
 
 class FanOutLimit:
-    """An event may concern thousands of streams, and each converts it.
+    """Admits a limited number of streams in each iteration, because an event may concern thousands.
 
     The limit counts streams, not messages. A stream that has to wait looks like a slow client to its service, which
     would make one with many watches much slower.

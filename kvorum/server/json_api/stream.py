@@ -155,7 +155,8 @@ class BodyStream(GatewayCall[StreamRoute]):
             self._queue(framed)
 
     def _may_convert_now(self) -> bool:
-        """False for the rest of a large fan-out, if that would delay other tenants."""
+        """Returns whether a small message may be converted at once. The rest of a large fan-out may not, because it
+        would delay other tenants."""
         return self.peer.session.tenant_time is None or self._settings.fan_out.admits(self)
 
     def try_send_framed(self, framed: bytes, messages: int) -> bool:

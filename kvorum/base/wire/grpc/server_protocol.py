@@ -322,11 +322,11 @@ class GrpcProtocol(asyncio.Protocol):
 
     def _call_in_share(self, callback: Callable[[], None]) -> None:
         """Calls it in the time of the connection's tenant, or at once if the server has no tenants."""
-        share = self.connection.time_share
-        if share is not None and self._server.has_tenants:
-            share.call(callback)
-        else:
+        tenant_time = self.peer.session.tenant_time
+        if tenant_time is None:
             callback()
+        else:
+            tenant_time.call(callback)
 
     def _continue_writing(self) -> None:
         if not self._transport.is_closing():

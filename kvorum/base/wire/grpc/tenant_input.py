@@ -4,8 +4,6 @@ One socket read can hold thousands of requests. A tenant's connections are there
 alternate among them and count against the tenant's `TimeShare`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from typing import Final, Protocol
 

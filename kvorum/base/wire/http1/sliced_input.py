@@ -79,9 +79,10 @@ class SlicedInput:
         if self._held:
             self._is_followed_by_eof = True
             return True
-        if self._share is None or not self._tenants.has_tenants:
+        tenant_time = None if self._share is None else self._share.limited_time
+        if tenant_time is None:
             return False
-        self._share.time.call(self._deliver_eof)
+        tenant_time.call(self._deliver_eof)
         return True
 
     def resume(self) -> None:
@@ -119,7 +120,8 @@ class SlicedInput:
             connection.transport.close()
 
     def _move_to(self, connection: SlicedConnection, tenant: Hashable | None) -> None:
-        self._share = connection.peer.session.input_share = self._tenants.move(self._share, tenant)
+        self._share = self._tenants.move(self._share, tenant)
+        connection.peer.session.input_share = self._share
 
     def close(self) -> None:
         connection, self._connection = self._connection, None

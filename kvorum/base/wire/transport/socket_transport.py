@@ -313,9 +313,10 @@ class SocketTransport(asyncio.Transport):
     # For the pool.
 
     def backlogs(self) -> Iterator[Backlog]:
-        """Less than a step of progress is no backlog: a healthy client always has a little in flight.
+        """Yields the socket's unread output, for the pool's sweep.
 
-        A client that has emptied the kernel's queue waits for a busy server, so it cannot stall.
+        Less than a step of progress is no backlog: a healthy client always has a little in flight. A client that has
+        emptied the kernel's queue waits for a busy server, so it cannot stall.
         """
         reported_bytes = kernel_output_bytes(self)
         kernel_bytes, is_coarse = reported_bytes or 0, reported_bytes is None
