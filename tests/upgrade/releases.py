@@ -36,8 +36,8 @@ BEFORE_BATCHED_RENEWALS = "3545f161"
 BEFORE_REVISION_RAISE = "cca9303e"
 """Release 0.36.0, which also lacks released names."""
 
-LAST_RELEASE = "233ece06"
-LAST_VERSION = "0.41.0"
+LAST_RELEASE = "228eea81"
+LAST_VERSION = "0.42.0"
 """The release before the one in the checkout. Raise both with the first change after a release."""
 
 
