@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class Hooks:
     """The observers of one call. None of them may refer to the call, which would be a reference cycle."""
 
-    __slots__ = ("audit", "on_end", "on_outcome")
+    __slots__ = ("audit", "check_wait", "on_end", "on_outcome")
 
     def __init__(self) -> None:
         self.on_outcome: list[Callable[[int, str, bytes], None]] = []
@@ -26,6 +26,8 @@ class Hooks:
         """They get the status that the client sees, which is CANCELLED if it has left."""
         self.audit: Any = None
         """The call's audit record, which also gets each piece of a response."""
+        self.check_wait: Callable[[], Status | None] | None = None
+        """It runs when the call leaves its keyspace's queue, and returns the error if the call has waited too long."""
 
 
 class ServerCall:

@@ -138,6 +138,10 @@ class KeyspaceWindows:
             self._calls.proposals.failed += flags is None and not call.is_closed
             call.fail(*error)
             return
+        check_wait = call.hooks and call.hooks.check_wait
+        if check_wait is not None and (rejection := check_wait()) is not None:
+            call.fail(*rejection)
+            return
         window.enter(len(body))
         if flags is None:
             self._calls.proposals.propose(call, op, body, user, address, window)

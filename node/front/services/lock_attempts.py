@@ -13,6 +13,7 @@ from kvorum.base.wire.admission.pacer import LockPacer
 from kvorum.base.wire.admission.rejections import Reason, reject
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.server_calls import UnaryCall
+from kvorum.errors import Status
 from kvorum.node.front.member import Caller, Handler, Member
 
 RECIPE_BYTES: Final = 8 << 10
@@ -42,11 +43,21 @@ class LockAttempts:
         self._run(call, send, None)
 
     def begin_write(self, timeout_s: float | None, write: ServerCall) -> None:
-        """Counts an attempt's first write until it has an outcome."""
+        """Counts an attempt's first write until it has an outcome.
+
+        The write is shed like the attempt if it waits in its keyspace's queue, because nothing is proposed until then.
+        """
         pacer = self._pacer
         key = id(write)  # a hook must not refer to its call
         pacer.on_write(key, timeout_s)
-        write.observe().on_outcome.append(lambda code, _text, _reply: pacer.on_written(key, has_failed=bool(code)))
+        hooks = write.observe()
+        hooks.on_outcome.append(lambda code, _text, _reply: pacer.on_written(key, has_failed=bool(code)))
+        if timeout_s:
+            hooks.check_wait = partial(self._check_wait, timeout_s, pacer.now())
+
+    def _check_wait(self, timeout_s: float, queued_at: float) -> Status | None:
+        """Returns the rejection of a first write that has waited too long for its attempt's timeout."""
+        return None if self._pacer.admits(timeout_s, queued_at) else reject(Reason.MISSED_DEADLINES)
 
     def _run(self, call: ServerCall, begin: Callable[[], None], reservation: Charge | None) -> None:
         pacer = self._pacer

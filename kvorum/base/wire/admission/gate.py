@@ -69,11 +69,13 @@ class Gate:
         self.unchecked_calls = 0 if has_backlog else inf
         return self.input.on_read(has_backlog, now)
 
-    def on_queued_input(self, queued_s: float) -> None:
-        """The next part of the last read has waited this long for its tenant's time."""
-        if self.input is not None:
-            self.input.queued_s = queued_s
-            self.unchecked_calls = 0
+    def on_queued_input(self, queued_s: float, now: float) -> bool:
+        """Records how long the next part of the last read has waited for its tenant's time. Returns whether the
+        connection must send a PING to measure its delay."""
+        if self.input is None:
+            return False
+        self.unchecked_calls = 0
+        return self.input.on_queued(queued_s, now)
 
     def set_cancelled(self, streams: Set[int]) -> None:
         """Call it after `on_read`."""

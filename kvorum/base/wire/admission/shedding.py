@@ -136,6 +136,9 @@ class InputDelay:
     The ACK of a PING queues behind the client's earlier requests, in its own buffers, a gateway's and the server's.
     So the input that precedes an ACK is at least as old as that PING. The delay is 0 while the server keeps up, because
     rejections would not shorten a delay that the network causes.
+
+    Input that waits for its tenant's time is a backlog too. The socket is not read meanwhile, so the next read starts
+    with old calls, even if it empties the socket.
     """
 
     __slots__ = ("_backlog_since", "_pings", "queued_s")
@@ -147,12 +150,27 @@ class InputDelay:
         self.queued_s = 0.0
         """How long the input has waited for its tenant's time since it was read."""
 
+    @property
+    def has_waited(self) -> bool:
+        """Whether the last read's input has waited for its tenant's time for long enough to count as a backlog."""
+        return self.queued_s >= PING_INTERVAL_S
+
     def on_read(self, has_backlog: bool, now: float) -> bool:
         """Returns whether the connection must send DELAY_PING. A backlog is input that remains unread."""
-        self._backlog_since = min(self._backlog_since, now) if has_backlog else inf
         self.queued_s = 0.0
+        if not has_backlog:
+            self._backlog_since = inf
+        return has_backlog and self._on_backlog(now)
+
+    def on_queued(self, queued_s: float, now: float) -> bool:
+        """Records how long the next part of the last read has waited. Returns whether to send DELAY_PING."""
+        self.queued_s = queued_s
+        return self.has_waited and self._on_backlog(now)
+
+    def _on_backlog(self, now: float) -> bool:
+        self._backlog_since = min(self._backlog_since, now)
         pings = self._pings
-        if not has_backlog or (pings and (len(pings) == MAX_PINGS or now - pings[-1] < PING_INTERVAL_S)):
+        if pings and (len(pings) == MAX_PINGS or now - pings[-1] < PING_INTERVAL_S):
             return False
         pings.append(now)
         return True

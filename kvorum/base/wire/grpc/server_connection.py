@@ -273,6 +273,11 @@ class ServerConnection(Connection):
         if self.gate.on_read(has_backlog, now):
             self.send_control(frames.ping(DELAY_PING, ack=False))
 
+    def on_queued_input(self, queued_s: float, now: float) -> None:
+        """As `on_socket_read`, before each part of a read that has waited for its tenant's time."""
+        if self.gate.on_queued_input(queued_s, now):
+            self.send_control(frames.ping(DELAY_PING, ack=False))
+
     def look_ahead(self, data: bytes) -> None:
         """Finds the calls whose clients cancel them within this read, so that `receive` does not start them."""
         self.gate.set_cancelled(frames.reset_streams(self._unparsed + data))

@@ -96,8 +96,8 @@ class GrpcProtocol(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         server = self._server
-        if self.connection.gate.input is not None:
-            has_backlog = len(data) >= BACKLOG_READ_BYTES and has_unread_input(self._transport)
+        if (delay := self.connection.gate.input) is not None:
+            has_backlog = delay.has_waited or (len(data) >= BACKLOG_READ_BYTES and has_unread_input(self._transport))
             was_stale = self.connection.gate.is_stale
             self.connection.on_socket_read(has_backlog, self._time())
             if was_stale:
@@ -132,7 +132,8 @@ class GrpcProtocol(asyncio.Protocol):
     def _receive_step(self, share: InputShare, data: bytes, offset: int) -> None:
         if self._transport.is_closing():
             return
-        self.connection.gate.on_queued_input(self._time() - self._pauses[Pause.TENANT_TIME])
+        now = self._time()
+        self.connection.on_queued_input(now - self._pauses[Pause.TENANT_TIME], now)
         end = offset + self.connection.missing_frame_bytes + STEP_BYTES
         self._receive(data[offset:end])
         if end < len(data):

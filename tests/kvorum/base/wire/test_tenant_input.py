@@ -9,9 +9,11 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum import errors
+from kvorum.base.protocol.methods import LOCK, PUT
 from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.base.wire.admission.accounts import RESPONSES
 from kvorum.base.wire.admission.output import IDLE_SWEEP_S
+from kvorum.base.wire.admission.shedding import PING_INTERVAL_S, InputDelay
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
@@ -80,7 +82,7 @@ def serve(check, respond=lambda message: message, pool=None):
 
     async def run():
         server = Server(
-            unary={PATH: handle},
+            unary={PATH: handle, PUT: handle, LOCK: handle},
             streams={STREAM: open_stream},
             on_violation=lambda _, text: state.violations.append(text),
             pool=pool,
@@ -106,6 +108,48 @@ def test_flood_is_processed_in_slices_between_other_connections():
             state.soon.pop(0)()
         assert state.handled.index(b"sibling") < 200 and not noisy.is_paused
         assert [reply for _, _, reply in noisy.replies] == [*flood[:250], bytes(16_000), *flood[250:]]
+
+    serve(check)
+
+
+def offer(server, state, path, timeout_s, calls_per_slice):
+    """Sends calls for as many slices as `calls_per_slice` has counts. Returns the ages of those that were handled."""
+    peer, socket_input, ages_s = Peer(server, "noisy"), b"", []
+    peer.protocol._time = lambda: state.time
+    peer.protocol.connection.gate.input = InputDelay()
+    for count in calls_per_slice:
+        for _ in range(count):
+            call = UnaryClientCall(path, (), state.time + timeout_s, b"%f" % state.time, lambda *_end: None)
+            assert peer.client.start(call, state.time)
+        socket_input += peer.client.take_output()
+        started_at = state.time
+        if socket_input and not peer.is_paused:
+            peer.protocol.data_received(socket_input)
+            socket_input = b""
+        elif state.soon:
+            state.soon.pop(0)()
+        ages_s += [started_at - float(message) for message in state.handled]
+        state.handled.clear()
+        state.time = max(state.time, started_at + SLICE_S)
+    return ages_s
+
+
+@pytest.mark.parametrize(("path", "max_age"), [(PUT, 1.0), (LOCK, 0.5)])
+def test_wait_in_the_socket_during_a_tenants_steps_counts_for_shedding(path, max_age):
+    def check(server, state):
+        timeout_s = 0.4
+        ages_s = offer(server, state, path, timeout_s, [60] * 300)
+        assert len(ages_s) > 3000
+        assert max(ages_s) < max_age * timeout_s + 2 * PING_INTERVAL_S
+
+    serve(check)
+
+
+@pytest.mark.parametrize("path", [PUT, LOCK])
+def test_burst_that_follows_a_tenants_long_steps_is_not_shed(path):
+    def check(server, state):
+        bursts = ([900] + [0] * 45) * 4 + [0] * 100
+        assert len(offer(server, state, path, 0.8, bursts)) == sum(bursts)
 
     serve(check)
 

@@ -12,6 +12,7 @@ from kvorum.base.wire.call import CallbackCall
 from kvorum.errors import Code
 from kvorum.node.front.dispatch import lease_forwarding, proposals, windows
 from kvorum.node.front.dispatch.windows import WINDOW_BYTES
+from kvorum.node.front.services.lock_attempts import LockAttempts
 from kvorum.node.links.frames import Kind, Process, pack_frame
 from kvorum.node.links.requests import (
     ADDRESS,
@@ -87,6 +88,29 @@ class Front:
 @pytest.fixture(autouse=True)
 def small_window(monkeypatch):
     monkeypatch.setattr(windows, "WINDOW_CALLS", WINDOW)
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "waits_s", "is_shed"),
+    [(1.0, [0.1, 0.1, 0.1, 0.1], False), (1.0, [0.2, 0.2, 0.2, 0.2], True), (None, [1, 1, 1, 1], False)],
+)
+def test_first_write_of_a_lock_attempt_is_shed_in_its_keyspaces_queue(timeout_s, waits_s, is_shed):
+    front = Front()
+    attempts = LockAttempts(Mock(), Mock(), Mock(), lambda: front.time)
+    front.put(range(WINDOW))
+    for token in range(WINDOW, 2 * WINDOW):
+        write = front(token)
+        attempts.begin_write(timeout_s, write)
+        front.calls.proposals.propose(write, Op.TXN, b"%d" % token, b"", NOISY)
+    last_attempt, release = 2 * WINDOW - 1, 2 * WINDOW
+    front.put([release])
+    for token, wait_s in enumerate(waits_s):
+        front.time += wait_s
+        front.respond(front.sent[b"%d" % token])
+    assert (last_attempt in front.sent_tokens) != is_shed
+    assert front.results.get(last_attempt) == (errors.REQUEST_TOO_MANY_REQUESTS if is_shed else None)
+    assert (release in front.sent_tokens) == is_shed
+    assert front.calls.proposals.failed == 0
 
 
 @pytest.mark.parametrize("address", [NOISY, b""])
@@ -274,7 +298,7 @@ def test_probe_or_login_passes_the_queued_reads_of_its_keyspace(address, op, bod
 def test_newest_read_enters_the_window_first_after_a_client_has_given_up(is_swept):
     front = Front()
     for token in range(2 * WINDOW):
-        front.calls.reads.read(Mock(is_closed=token == WINDOW), Op.RANGE, b"%d" % token, 0, b"", NOISY)
+        front.calls.reads.read(Mock(is_closed=token == WINDOW, hooks=None), Op.RANGE, b"%d" % token, 0, b"", NOISY)
     front.run()
     if is_swept:
         front.calls.expire()

@@ -340,6 +340,6 @@ def test_transaction_is_a_lock_attempt_if_it_creates_a_leased_key(change, is_loc
 def test_wait_for_the_tenants_time_counts_as_delay(queued_s, is_rejected):
     caller = Caller()
     caller.peer.feed(*(caller.put() for _ in range(2 * MIN_CALLS)))
-    caller.peer.core.gate.on_queued_input(queued_s)
+    caller.peer.core.on_queued_input(queued_s, caller.peer.now)
     caller.peer.feed(caller.put())
     assert caller.rejected == is_rejected
