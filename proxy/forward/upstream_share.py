@@ -11,6 +11,7 @@ import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from math import frexp
 from typing import Final
 
@@ -58,6 +59,19 @@ _PROBE_REQUESTS: Final = (*HEALTH_GETS, b"")
 
 def _method_of(path: str) -> str:
     return route_of(path).removeprefix(ROUTES)
+
+
+def deliver_in_slices(
+    share: TimeShare, stream: ClientStream, on_message: Callable[[bytes], None], message: bytes
+) -> None:
+    """Handles a stream's message. Once the tenant has used its slice, the next ones wait in the stream's window.
+
+    It may resume a stream that the handler has paused, so the handler must expect a further message.
+    """
+    share.call_now(partial(on_message, message))
+    if share.is_exhausted:
+        stream.pause_reading()
+        share.defer(stream.resume_reading)
 
 
 class UpstreamShare:
@@ -132,16 +146,8 @@ class UpstreamShare:
             self._loop.call_later(SWEEP_INTERVAL_S, self._sweep)
 
     def deliver(self, stream: ClientStream, on_message: Callable[[bytes], None], message: bytes) -> None:
-        """Handles a stream's message. Once the keyspace has used its slice, the next ones wait in the stream's window.
-
-        It may resume a stream that the handler has paused, so the handler must expect a further message.
-        """
-        share, started = self._time, time.monotonic()
-        on_message(message)
-        share.charge(started)
-        if share.is_exhausted:
-            stream.pause_reading()
-            share.defer(stream.resume_reading)
+        """`deliver_in_slices`, in the keyspace's time."""
+        deliver_in_slices(self._time, stream, on_message, message)
 
 
 class WindowCall(PieceReceiver):

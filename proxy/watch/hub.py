@@ -52,8 +52,8 @@ MAX_SESSION_WATCHES: Final = 2048
 """Further watches get another upstream stream. A member pauses, resumes and probes all watches of one in a step."""
 
 MAX_GROUP_WATCHES: Final = 1024
-"""In a named keyspace, further watches of a range get another group. An event is queued for a group's watches in one
-step, which takes 2 to 15 us for each. Smaller groups would cost more, because each reads and buffers the history."""
+"""A tenant's further watches of a range get another group. An event is queued for a group's watches in one step,
+which takes 2 to 15 us for each. Smaller groups would cost more, because each reads and buffers the history."""
 
 
 def _for_each[T](items: list[T], action: Callable[[T], None]) -> Steps:
@@ -117,6 +117,8 @@ class WatchHub:
         self._namespaces: dict[bytes, Namespace] = {}
         self.survey_shares = defaultdict[Namespace | None, TimeShare](time_share.sibling)
         """A tenant's events wait during its surveys (`progress.py`), which therefore wait for no other work."""
+        self.prefix_shares: dict[Namespace | None, TimeShare] = {}
+        """The time in which each prefix tenant's upstream messages are handled."""
         self._resuming: dict[CohortMember, None] = {}
         self._retained: dict[Group, bool] = {}
         """With whether the group has had a create since the last sweep."""
@@ -275,6 +277,9 @@ class WatchHub:
 
     def acquire_group(self, spec: Spec, tenant: Hashable | None) -> Group:
         """Finds or creates the group for a tenant's spec. The caller must `release` it."""
+        is_prefix_tenant = tenant is not None and spec.namespace is not None and not self._is_named_keyspace
+        if is_prefix_tenant and spec.namespace not in self.prefix_shares:
+            self.prefix_shares[spec.namespace] = self.time_share.sibling()
         group = self.groups.get(spec)
         if group is None:
             group = self._add_group(spec, tenant)
@@ -284,7 +289,9 @@ class WatchHub:
         return group
 
     def is_full(self, group: Group) -> bool:
-        return self._is_named_keyspace and group.size >= MAX_GROUP_WATCHES
+        if group.size < MAX_GROUP_WATCHES:
+            return False
+        return self._is_named_keyspace or group.spec.namespace in self.prefix_shares
 
     def _further_group(self, spec: Spec, tenant: Hashable | None) -> Group:
         """Finds or creates a group for a spec whose first group is full. The newest is the most likely to have room."""

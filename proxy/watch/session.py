@@ -100,7 +100,7 @@ class WatchSession:
             shards.sessions[self] = None
         self._closed = False
         self._timers: dict[str, Timer] = {}
-        self.stream = UpstreamWatchStream(self, self._open_stream, hub.time_share)
+        self.stream = UpstreamWatchStream(self, self._open_stream, hub.time_share, hub.prefix_shares.get(key.namespace))
         self._backoff_s = RETRY_BACKOFF.first_s
         self._waiting: dict[ProgressWaiter, tuple[float, int]] = {}
         """Waiters for progress: (deadline, progress requests already sent)."""

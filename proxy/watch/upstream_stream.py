@@ -23,6 +23,7 @@ from kvorum.base.wire.grpc.calls import ClientCall, ClientStream, Fields, PieceC
 from kvorum.errors import Code, Status
 from kvorum.pb.relay_pb2 import EncodedEvents, WatchExtension
 from kvorum.pb.rpc_pb2 import WatchCancelRequest, WatchProgressRequest, WatchRequest, WatchResponse
+from kvorum.proxy.forward.upstream_share import deliver_in_slices
 from kvorum.proxy.watch.batch import MAX_PARSED_BYTES, EventsResponse, header_field
 from kvorum.proxy.watch.loss_sweep import LossSweep
 from kvorum.proxy.watch.oversized import Skimmer, is_oversized
@@ -31,6 +32,7 @@ from kvorum.proxy.watch.states import UPSTREAM_TRANSITIONS, UpstreamState
 from kvorum.server.watch.stream import STEP_WATCHES
 
 if TYPE_CHECKING:
+    from kvorum.proxy.namespaces.namespace import Namespace
     from kvorum.proxy.watch.cohort import Cohort
     from kvorum.proxy.watch.group import Group
     from kvorum.proxy.watch.session import WatchSession
@@ -64,7 +66,7 @@ class SessionKey(NamedTuple):
 
     credentials: Fields
     """Those of the subscriber that needed the watch first, which may have left."""
-    namespace: object
+    namespace: Namespace | None
     """Each has its own streams, because a member that is short of memory delays the largest stream."""
     purpose: Purpose
     owner: object
@@ -148,9 +150,15 @@ class UpstreamWatchStream(PieceReceiver):
     """A reopenable Watch stream to a member, with its watches. It is also the stream's response handler."""
 
     def __init__(
-        self, owner: WatchSession, open_stream: Callable[[UpstreamWatchStream], ClientStream], time_share: TimeShare
+        self,
+        owner: WatchSession,
+        open_stream: Callable[[UpstreamWatchStream], ClientStream],
+        time_share: TimeShare,
+        prefix_share: TimeShare | None,
     ) -> None:
+        """A prefix tenant's stream handles its messages in `prefix_share`. A named keyspace's transport does that."""
         self._time_share = time_share
+        self._prefix_share = prefix_share
         self._owner = owner
         self._open_stream = open_stream
         self._stream: ClientStream | None = None
@@ -364,10 +372,16 @@ class UpstreamWatchStream(PieceReceiver):
             watch.group.on_oversized(watch.cohort, first, last)
 
     def on_message(self, message: bytes) -> None:
+        if self._prefix_share is None or self._stream is None:
+            self._handle(message)
+        else:
+            deliver_in_slices(self._prefix_share, self._stream, self._handle, message)
+
+    def _handle(self, message: bytes) -> None:
         if self._stream is None:
             return
         if self._message_holds:
-            self._hold(partial(self.on_message, message))
+            self._hold(partial(self._handle, message))
             return
         try:
             reply: EventsResponse

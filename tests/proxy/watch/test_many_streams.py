@@ -5,6 +5,8 @@ from itertools import pairwise
 import pytest
 
 from kvorum.pb.rpc_pb2 import WatchResponse
+from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
+from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from kvorum.proxy.watch import group, hub
 from tests.node.watch.assembly import create_watch, revisions
 from tests.proxy.watch.many_watches import STEP_WATCHES, proxy_world, set_small_limits, small_client
@@ -21,6 +23,34 @@ def small_limits(monkeypatch):
 
 def group_sizes(world):
     return sorted(each.size for each in world.hub.groups.values())
+
+
+def prefix_tenant_world():
+    world = proxy_world(prefix=b"a/")
+    world.tenant = PrefixTenant(TenantEntry(name="a", namespace=b"a/", limits=Limits()), world.clock.time)
+    return world
+
+
+def test_prefix_tenant_gets_an_event_in_one_slice_for_each_group():
+    world = prefix_tenant_world()
+    clients = [small_client(world, b"key") for _ in range(CLIENTS)]
+    written = world.put(b"a/key")
+    world.member.run_member_only()
+    (upstream,) = world.upstream.streams
+    served = [0]
+    while upstream.step_replies():
+        served.append(sum(bool(client.buffer) for client in clients))
+        world.step_soon()
+    assert sorted(after - before for before, after in pairwise(served)) == [2, 4, 4]
+    assert [revisions(client.take()) for client in clients] == [[written]] * CLIENTS
+
+
+def test_plain_namespace_has_one_group_for_a_range():
+    world = proxy_world(prefix=b"a/")
+    for _ in range(CLIENTS):
+        small_client(world, b"key")
+    assert group_sizes(world) == [CLIENTS]
+    assert not world.hub.prefix_shares
 
 
 @pytest.mark.parametrize(("is_named_keyspace", "sizes"), [(True, [2, 4, 4]), (False, [CLIENTS])])

@@ -10,6 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
 from select import EPOLLERR, EPOLLIN, EPOLLOUT
+from types import SimpleNamespace
 from typing import NamedTuple
 
 from kvorum.base.wire.admission.pool import MemoryPool
@@ -149,9 +150,9 @@ class _Socket:
         if (level, option) == (socket.SOL_SOCKET, socket.SO_LINGER):
             self._resets_on_close = struct.unpack("ii", value) == (1, 0)
 
-    def watch(self, _fd: int, events: int, transport: SocketTransport) -> None:
-        """See Poller."""
-        self._interest, self._transport = events, transport
+    def watch(self, event: int, _fd: int, events: int, transport: SocketTransport) -> None:
+        """As `Poller.watch`, for the poller of this event."""
+        self._interest, self._transport = self._interest & ~event | events, transport
         self._poll()
 
     def _transmit(self, data: bytes, *, is_reset: bool = False) -> None:
@@ -191,7 +192,9 @@ class _Socket:
 
 class _OneTransport(Transports):
     def __init__(self, sock: _Socket, pool: MemoryPool | None) -> None:
-        self.loop, self.poller = sock.loop, sock
+        self.loop = sock.loop
+        self.poller = SimpleNamespace(watch=partial(sock.watch, EPOLLIN))
+        self.output_poller = SimpleNamespace(watch=partial(sock.watch, EPOLLOUT))
         self.pool = pool or MemoryPool(self.loop.call_later, self.loop.time, is_limited=False)
         self.read_buffer, self.read_limits = _READ_BUFFER, ReadLimits()
         self.open, self.eventual_bytes = set(), 0

@@ -7,10 +7,13 @@ output check the pool first, and charge an estimate that lasts until the next sw
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterable
+from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.base.runtime.malloc import release_free_memory
+from kvorum.base.tenancy.time_slices import Steps
 from kvorum.base.timers import CallLater, Timer
 from kvorum.base.wire.admission.accounts import REJECT, RESPONSES, SMALL_BYTES, WAIT, Account, Ledger
 from kvorum.base.wire.admission.waiters import Waiters
@@ -23,6 +26,9 @@ IDLE_SWEEP_S: Final = 0.5
 MAX_SWEEP_SHARE: Final = 0.05
 """Sweeps of very many backlogs are spaced, so that they take this share of the time. The estimates between two sweeps
 must not make the pool look short, so once they are large they may take four times as much."""
+
+SWEEP_STEP_S: Final = 0.01
+"""A longer sweep continues in the next iteration of the event loop. That takes about 500 backlogs."""
 
 UNMEASURED_BYTES: Final = 8 << 20
 
@@ -63,6 +69,41 @@ class Holder(Protocol):
         """Returns the present backlogs. A holder without any is no longer tracked."""
 
 
+Progress = tuple[int, float]
+"""A backlog's last position, and how long it has been stalled there."""
+
+
+@dataclass(slots=True)
+class _Measurement:
+    """The findings of one sweep."""
+
+    backlogs: list[Backlog] = field(default_factory=list)
+    progress: dict[object, Progress] = field(default_factory=dict)
+    """By the backlogs' owners."""
+    sizes: list[int] = field(default_factory=list)
+    """In the order of `backlogs`."""
+    charges: Counter[Account] = field(default_factory=Counter)
+    large_buffers: dict[int, object] = field(default_factory=dict)
+
+    def measure(self) -> Steps:
+        """Sorts the backlogs, the longest stalled first, and finds their sizes. A shared buffer counts for the first.
+        A view counts as the whole buffer, which it keeps alive."""
+        self.backlogs.sort(key=lambda backlog: -self.progress[backlog.owner][1])
+        buffers: dict[int, bytes] = {}
+        for backlog in self.backlogs:
+            size_bytes = backlog.kernel_bytes
+            for piece in backlog.pieces:
+                buffer: bytes = piece.obj if isinstance(piece, memoryview) else piece  # type: ignore[assignment]  # all views are of bytes
+                if id(buffer) not in buffers:
+                    buffers[id(buffer)] = buffer
+                    size_bytes += len(buffer)
+                    if len(buffer) > SMALL_BYTES:
+                        self.large_buffers[id(buffer)] = buffer
+            self.charges[backlog.account] += size_bytes
+            self.sizes.append(size_bytes)
+            yield
+
+
 class Output:
     """Measures the backlogs of all clients. Without `is_limited`, it tracks nothing."""
 
@@ -80,8 +121,7 @@ class Output:
         self._holders: dict[Holder, None] = {}
         self._buffers: dict[int, object] = {}
         """The large buffers that are charged, by `id`. Each is referenced, so that no other gets its `id`."""
-        self._progress: dict[object, tuple[int, float]] = {}
-        """Each backlog's last position, and how long it has been stalled there."""
+        self._progress: dict[object, Progress] = {}
         self._backlogs: list[Backlog] = []
         self._timer: Timer | None = None
         self._interval_s = inf
@@ -161,14 +201,60 @@ class Output:
             self._timer, self._interval_s = self._call_later(interval_s, self._sweep), interval_s
 
     def _sweep(self) -> None:
-        self._untrimmed_bytes += self._unmeasured_bytes
-        self._timer, self._interval_s, self._unmeasured_bytes = None, inf, 0
+        self._timer, self._interval_s = None, 0.0  # no other sweep is scheduled until this one has measured
+        self._continue_sweep(self._sweep_steps(), 0.0)
+
+    def _continue_sweep(self, steps: Steps, spent_s: float) -> None:
+        """Runs the sweep for a step, and schedules the rest, or the next sweep. `spent_s` is its time so far."""
         started = self._now()
-        by_holder = {holder: backlogs for holder in self._holders if (backlogs := list(holder.backlogs()))}
-        self._holders = dict.fromkeys(by_holder)
-        self._backlogs = [backlog for backlogs in by_holder.values() for backlog in backlogs]
-        self._note_progress(started)
-        self._relieve(self._measure())
+        for _ in steps:
+            if (took_s := self._now() - started) >= SWEEP_STEP_S:
+                self._call_later(0, partial(self._continue_sweep, steps, spent_s + took_s))
+                return
+        self._sweep_s = spent_s + self._now() - started
+        if self._holders or self._unmeasured_bytes:
+            self._schedule(0)
+
+    def _sweep_steps(self) -> Steps:
+        """Replaces the charges with measurements. The estimates that are made meanwhile last until the next sweep."""
+        self._untrimmed_bytes += self._unmeasured_bytes
+        self._unmeasured_bytes = 0
+        outdated, self._charges = self._charges, Counter()
+        measurement = _Measurement()
+        yield from self._collect(measurement)
+        yield from measurement.measure()
+        for account in measurement.charges.keys() | outdated.keys():
+            account.charge(measurement.charges[account] - outdated[account], RESPONSES)
+            if account in measurement.charges:
+                self._charges[account] += measurement.charges[account]
+            yield
+        self._buffers = measurement.large_buffers
+        self._progress = measurement.progress
+        self._backlogs = measurement.backlogs
+        self._interval_s = inf
+        self._relieve(measurement.sizes)
+        self._trim()
+
+    def _collect(self, measurement: _Measurement) -> Steps:
+        """Adds all backlogs with their progress. A pause of the server itself is not held against its clients."""
+        now = self._now()
+        elapsed_s = min(now - self._measured_at, 2 * IDLE_SWEEP_S)
+        self._measured_at = now
+        holders, self._holders = self._holders, {}
+        for holder in holders:
+            for backlog in holder.backlogs():
+                self._holders[holder] = None
+                measurement.backlogs.append(backlog)
+                measurement.progress[backlog.owner] = self._progress_of(backlog, elapsed_s)
+            yield
+
+    def _progress_of(self, backlog: Backlog, elapsed_s: float) -> Progress:
+        position, stalled_s = self._progress.get(backlog.owner, (-STALL_BYTES, 0.0))
+        is_stalled = backlog.drop is not None and abs(backlog.progress_bytes - position) < STALL_BYTES
+        return (position, stalled_s + elapsed_s) if is_stalled else (backlog.progress_bytes, 0.0)
+
+    def _trim(self) -> None:
+        """Returns free memory to the system after a peak, or while much passes through a full pool."""
         self._peak_bytes = max(self._peak_bytes, used_bytes := self.ledger.used_bytes)
         max_bytes = self.ledger.max_bytes
         is_churning = used_bytes > max_bytes // 2 and self._untrimmed_bytes > max_bytes // 16
@@ -177,39 +263,6 @@ class Output:
             # pool stays full, as when responses take the place of requests.
             self._peak_bytes, self._untrimmed_bytes = used_bytes, 0
             release_free_memory()
-        self._sweep_s = self._now() - started
-        if self._holders:
-            self._schedule(0)
-
-    def _note_progress(self, now: float) -> None:
-        """Leaves the longest stalled backlogs first. A pause of the server itself is not held against its clients."""
-        elapsed_s, self._measured_at = min(now - self._measured_at, 2 * IDLE_SWEEP_S), now
-        earlier, progress = self._progress, {}
-        for backlog in self._backlogs:
-            position, stalled_s = earlier.get(backlog.owner, (-STALL_BYTES, 0.0))
-            is_stalled = backlog.drop is not None and abs(backlog.progress_bytes - position) < STALL_BYTES
-            progress[backlog.owner] = (position, stalled_s + elapsed_s) if is_stalled else (backlog.progress_bytes, 0.0)
-        self._progress = progress
-        self._backlogs.sort(key=lambda backlog: -progress[backlog.owner][1])
-
-    def _measure(self) -> list[int]:
-        """Replaces the charges, and returns each backlog's. A view counts as the whole buffer, which it keeps alive."""
-        buffers: dict[int, bytes] = {}
-        charges, sizes = Counter[Account](), []
-        for backlog in self._backlogs:
-            size_bytes = backlog.kernel_bytes
-            for piece in backlog.pieces:
-                buffer: bytes = piece.obj if isinstance(piece, memoryview) else piece  # type: ignore[assignment]  # all views are of bytes
-                if id(buffer) not in buffers:
-                    buffers[id(buffer)] = buffer
-                    size_bytes += len(buffer)
-            charges[backlog.account] += size_bytes
-            sizes.append(size_bytes)
-        for account in charges.keys() | self._charges.keys():
-            account.charge(charges[account] - self._charges[account], RESPONSES)
-        self._charges = charges
-        self._buffers = {key: buffer for key, buffer in buffers.items() if len(buffer) > SMALL_BYTES}
-        return sizes
 
     def _relieve(self, sizes: list[int]) -> None:
         """Drops stalled backlogs until the pool is no longer short, and those whose memory grant others wait for. What

@@ -61,6 +61,7 @@ class GrpcProtocol(asyncio.Protocol):
     __slots__ = (
         "_close_by",
         "_input_share",
+        "_is_write_scheduled",
         "_linger",
         "_pauses",
         "_server",
@@ -77,6 +78,7 @@ class GrpcProtocol(asyncio.Protocol):
         self._pauses: dict[Pause, float] = {}
         """The reasons not to read the socket, each with the time at which it began. Without any, the socket is read."""
         self._input_share: InputShare | None = None
+        self._is_write_scheduled = False
         self._close_by: float | None = None
         self._linger: Linger | None = None
         self.quiet_until_s = 0
@@ -231,7 +233,7 @@ class GrpcProtocol(asyncio.Protocol):
         if self._pauses and Pause.MEMORY in self._pauses and not self._lacks_memory():
             self._end_pause(Pause.MEMORY)
         if connection.ready_streams and connection.has_more_output and not connection.closed:
-            asyncio.get_running_loop().call_soon(self._continue_writing)
+            self._schedule_writing()
         elif connection.closed or (connection.keepalive.final_stream_id is not None and connection.drained):
             self._close_with_linger()
 
@@ -304,7 +306,8 @@ class GrpcProtocol(asyncio.Protocol):
         kernel_bytes = kernel_output_bytes(self._transport)
         buffered_bytes = self._transport.get_write_buffer_size()
         received_bytes = connection.sent_data_bytes - buffered_bytes - (kernel_bytes or 0)
-        awaits_refill = connection.transport is not None and kernel_bytes == 0 and buffered_bytes > 0
+        has_output = buffered_bytes > 0 or self._is_write_scheduled
+        awaits_refill = connection.transport is not None and kernel_bytes == 0 and has_output
         for stream in connection.streams.values():
             if stream.queue is not None:
                 # A stream that has a window only waits for its turn, as long as the connection moves.
@@ -329,7 +332,18 @@ class GrpcProtocol(asyncio.Protocol):
         else:
             tenant_time.call(callback)
 
+    def _schedule_writing(self) -> None:
+        """Continues long output later, and in its tenant's time, because a fleet may have it on each connection."""
+        if self._is_write_scheduled:
+            return
+        self._is_write_scheduled = True
+        if self._input_share is not None and self._server.has_tenants:
+            self._input_share.output_time.defer(self._continue_writing)
+        else:
+            asyncio.get_running_loop().call_soon(self._continue_writing)
+
     def _continue_writing(self) -> None:
+        self._is_write_scheduled = False
         if not self._transport.is_closing():
             self.connection.refill_output()
             self.write()

@@ -1,7 +1,8 @@
 """Writes the output of many connections, each in its tenant's time, so that a fleet delays no other tenant."""
 
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import batched
 from typing import Final
 
 from kvorum.base.tenancy.time_slices import Steps, TimeShare
@@ -48,15 +49,16 @@ class _PendingWrites:
             yield
 
     def backlogs(self) -> Iterator[Backlog]:
-        """Yields one backlog for all connections, which keeps a sweep short. It waits for no client, so it cannot
-        stall."""
-        if self._protocols:
-            yield Backlog(self, self._account, 0, self._pieces(), drop=None)
+        """Yields one backlog for the connections of each step, which keeps a sweep and its steps short. They wait for
+        no client, so they cannot stall."""
+        for protocols in batched(self._protocols, STEP_CONNECTIONS, strict=False):
+            yield Backlog(self, self._account, 0, _pieces_of(protocols), drop=None)
 
-    def _pieces(self) -> Iterator[bytes | memoryview]:
-        for protocol in self._protocols:
-            connection = protocol.connection
-            yield from connection.out
-            if connection.queued_bytes:
-                for stream in connection.streams.values():
-                    yield from stream.queue or ()
+
+def _pieces_of(protocols: Iterable[GrpcProtocol]) -> Iterator[bytes | memoryview]:
+    for protocol in protocols:
+        connection = protocol.connection
+        yield from connection.out
+        if connection.queued_bytes:
+            for stream in connection.streams.values():
+                yield from stream.queue or ()

@@ -28,12 +28,14 @@ class Connection(Protocol):
 class InputShare:
     """The connections of one tenant."""
 
-    __slots__ = ("_tenants", "connections", "tenant", "time")
+    __slots__ = ("_tenants", "connections", "output_time", "tenant", "time")
 
     def __init__(self, tenants: TenantInput, tenant: Hashable, time: TimeShare) -> None:
         self._tenants = tenants
         self.tenant = tenant
         self.time = time
+        self.output_time = time.sibling()
+        """The time for continuing long output, behind which the tenant's requests and renewals must not wait."""
         self.connections = 0
 
     @property

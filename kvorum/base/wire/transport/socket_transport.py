@@ -44,6 +44,11 @@ CHUNK_BYTES: Final = 128 * KIB
 MAX_SEND_BUFFER_BYTES: Final = 512 * KIB
 """The cap for each of a connection's output buffers, unless the server has many connections."""
 
+REFILL_S: Final = 0.01
+"""The time for refilling writable sockets in each loop iteration. Each takes up to a millisecond."""
+
+MAX_REFILLS: Final = 64
+
 _PIECES_PER_SEND: Final = 256  # below IOV_MAX
 
 Piece = bytes | memoryview
@@ -56,6 +61,8 @@ class Transports:
         self.loop = asyncio.get_running_loop()
         self.pool = pool or MemoryPool(self.loop.call_later, self.loop.time, is_limited=False)
         self.poller = Poller(self._on_ready)
+        self.output_poller = Poller(self._on_writable)
+        """Full sockets have their own line, so that no request waits until thousands of them are refilled."""
         self.read_buffer = memoryview(bytearray(READ_BYTES))
         self.read_limits = ReadLimits()
         self.stale: OrderedDict[SocketTransport, int] = OrderedDict()
@@ -75,6 +82,12 @@ class Transports:
         self.read_limits.adapt(reading_s)
         if self.stale and started_at >= self._catch_up_at:
             self._catch_up()
+
+    def _on_writable(self) -> None:
+        started_at = monotonic()
+        self.output_poller.dispatch(MAX_REFILLS, until=started_at + REFILL_S)
+        if (refilling_s := monotonic() - started_at) > MIN_STEP_S:
+            long_steps.record(refilling_s)
 
     def _catch_up(self) -> None:
         """Reads all input of a few stale connections, so that their newest calls get their responses in time."""
@@ -107,6 +120,7 @@ class Transports:
         self._is_closing = True
         if not self.open:
             self.poller.close()
+            self.output_poller.close()
 
 
 class State(Enum):
@@ -469,9 +483,11 @@ class SocketTransport(asyncio.Transport):
         events = 0
         if self._state is not State.CLOSED:
             events = (EPOLLIN if self._wants_input() else 0) | (EPOLLOUT if self._unsent else 0)
-        if events != self._events:
-            self._events = events
-            self._transports.poller.watch(self._sock.fileno(), events, self)
+        changed, self._events = events ^ self._events, events
+        if changed & EPOLLIN:
+            self._transports.poller.watch(self._sock.fileno(), events & EPOLLIN, self)
+        if changed & EPOLLOUT:
+            self._transports.output_poller.watch(self._sock.fileno(), events & EPOLLOUT, self)
 
     def _lose(self, error: OSError | None) -> None:
         if self._state is State.CLOSED:

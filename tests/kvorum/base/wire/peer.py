@@ -188,6 +188,7 @@ class Output:
     """What a connection's protocol reports to the output budget."""
 
     backlogs, _drop_response = GrpcProtocol.backlogs, GrpcProtocol._drop_response
+    _is_write_scheduled = False
 
     def __init__(self, peer: ServerPeer) -> None:
         self.connection = peer.core

@@ -14,7 +14,7 @@ from kvorum.base.tenancy.time_slices import SLICE_S, TimeSlices
 from kvorum.base.wire.admission.accounts import RESPONSES
 from kvorum.base.wire.admission.output import IDLE_SWEEP_S
 from kvorum.base.wire.admission.shedding import PING_INTERVAL_S, InputDelay
-from kvorum.base.wire.grpc import codec
+from kvorum.base.wire.grpc import codec, server_protocol
 from kvorum.base.wire.grpc.calls import ClientStream, UnaryClientCall
 from kvorum.base.wire.grpc.client_connection import ClientConnection
 from kvorum.base.wire.grpc.server_connection import STEP_STREAMS
@@ -415,4 +415,53 @@ def test_fleet_that_leaves_is_closed_in_slices():
         assert max(run_slices(state)) <= 101
         assert state.handled == fleet
 
+    serve(check)
+
+
+def start_long_output(server, state, tenant, count, turns):
+    """Returns a fleet whose streams have written the first of several turns of output."""
+    server.limits.turn_bytes = 4096
+    fleet = connect_fleet(server, state, tenant, count)
+    for peer in fleet:
+        stream = ClientStream(STREAM, (), None, Mock())
+        assert peer.client.start(stream, 0.0)
+        peer.protocol.data_received(peer.client.take_output())
+    run_slices(state)
+    for peer in fleet:
+        (stream,) = peer.protocol.connection.streams.values()
+        stream.send(bytes(turns * server.limits.turn_bytes))
+        peer.protocol.write()
+    state.handled.clear()
+    return fleet
+
+
+def test_long_output_of_many_connections_continues_in_slices():
+    def check(server, state):
+        fleet = start_long_output(server, state, "noisy", 300, turns=3)
+        assert 90 <= max(run_slices(state)) <= 110
+        assert not any(peer.protocol.connection.queued_bytes for peer in fleet)
+
+    serve(check)
+
+
+def test_tenants_request_does_not_wait_for_its_long_output():
+    def check(server, state):
+        fleet = start_long_output(server, state, "noisy", 300, turns=3)
+        fleet[-1].send(b"renewal")
+        run_slices(state)
+        assert state.handled.index(b"renewal") <= 110
+
+    serve(check)
+
+
+@pytest.mark.parametrize(("kernel_bytes", "may_stall"), [(0, False), (1, True)])
+def test_client_that_waits_for_its_next_turn_of_output_cannot_stall(monkeypatch, kernel_bytes, may_stall):
+    def check(server, state):
+        (peer,) = start_long_output(server, state, "noisy", 1, turns=3)
+        peer.protocol.connection.transport = peer
+        peer.get_write_buffer_size = lambda: 0
+        (backlog,) = peer.protocol.backlogs()
+        assert (backlog.drop is not None) == may_stall
+
+    monkeypatch.setattr(server_protocol, "kernel_output_bytes", lambda _transport: kernel_bytes)
     serve(check)
