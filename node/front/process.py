@@ -7,7 +7,6 @@ import random
 import time
 from collections.abc import Sequence
 from functools import partial
-from math import inf
 from typing import Final
 
 from kvorum.base.runtime import malloc
@@ -115,11 +114,9 @@ class FrontProcess:
         self._child.lifeline.report_ready()
 
     def share_input(self, time_slices: TimeSlices) -> None:
-        """Makes the clients that connect directly one tenant. Proxies bound their tenants themselves."""
+        """Shares the time for clients' input, once named keyspaces exist."""
         for server in self._servers:
-            server.tenant_input = TenantInput(
-                time_slices, lambda connection: None if connection.is_trusted else "", lambda _tenant: inf
-            )
+            server.tenant_input = TenantInput.at_member(time_slices)
 
     async def stop(self) -> None:
         """Stops accepting calls, closes long-lived streams, then drains the remaining calls."""

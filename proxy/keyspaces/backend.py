@@ -72,6 +72,7 @@ class Backend:
             transport,
             callers,
             pools,
+            time_share.sibling(),
             now=time.monotonic,
             call_soon=loop.call_soon,
             call_later=loop.call_later,

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
+from operator import methodcaller
 from typing import Final, NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -21,6 +22,7 @@ from kvorum.base.backoff import Backoff
 from kvorum.base.protocol.identities import FORWARDED_USER
 from kvorum.base.protocol.methods import KEEP_ALIVE, LEASE_REVOKE
 from kvorum.base.protocol.relayed_renewals import MAX_TOKEN_BYTES, PER_RENEWAL_TOKEN
+from kvorum.base.tenancy.time_slices import TimeShare
 from kvorum.base.timers import CallLater, CallSoon, Timer
 from kvorum.base.upstream.interfaces import Transport
 from kvorum.base.wire.admission.rejections import Reason, reject
@@ -118,6 +120,8 @@ class KeepAliveStream:
             caller.tenant.streams[self] = self._end_for_tenant
 
     def on_message(self, message: bytes) -> None:
+        if (stop_status := self._shared.service.stop_status) is not None:
+            self.end(*stop_status)
         if self._is_closed:
             return
         try:
@@ -278,7 +282,7 @@ class _SharedUpstream:
     def _flush(self) -> None:
         self._flush_armed = False
         renewals = self.renewals
-        if self._backoff_timer is not None or self.is_idle:
+        if self._backoff_timer is not None or self.is_idle or self.service.stop_status is not None:
             return
         if self._stream is None:
             if not renewals.needs_stream and not (self._requires_leader and self.clients):
@@ -425,10 +429,8 @@ class _SharedUpstream:
         stream_numbers = list(self.clients) if leaderless else [stream_number for stream_number, _ in failed]
         backoff_s, self._backoff_s = self._backoff_s, BACKOFF.after(self._backoff_s)
         self._backoff_timer = self.service.call_later(backoff_s, self._resume)
-        for stream_number in stream_numbers:
-            client = self.clients.get(stream_number)
-            if client is not None:
-                client.end(code, text)
+        clients = [self.clients[number] for number in stream_numbers if number in self.clients]
+        self.service.end_streams(clients, Status(code, text))
 
     def _stop_relaying(self) -> None:
         self.service.relay_again_at = self.service.now() + RELAY_RETRY_S
@@ -445,7 +447,7 @@ class _SharedUpstream:
 class KeepAliveService:
     """One worker's LeaseKeepAlive service. It also intercepts LeaseRevoke to drop the lease's cached state.
 
-    `now` is the clock of `call_later`, in seconds.
+    `now` is the clock of `call_later`, in seconds. Many streams end in steps of `time_share`.
     """
 
     def __init__(
@@ -453,6 +455,7 @@ class KeepAliveService:
         upstream: Transport,
         callers: Callers,
         pools: Pools,
+        time_share: TimeShare,
         *,
         now: Callable[[], float],
         call_soon: CallSoon,
@@ -469,6 +472,9 @@ class KeepAliveService:
         self.waiting = 0
         self.client_streams = 0
         self.relay_again_at = -math.inf
+        self.stop_status: Status | None = None
+        """Set by `stop`. No renewal is sent afterwards, because the transport may lead to another keyspace by then."""
+        self._time_share = time_share
         self._callers = callers
         self._upstreams: dict[_UpstreamKey, _SharedUpstream] = {}
         self._last_stream_number = 0
@@ -488,10 +494,14 @@ class KeepAliveService:
                 shared.schedule_flush()
 
     def stop(self, status: Status) -> None:
+        """Closes the upstream streams at once, and the clients' streams in steps."""
+        self.stop_status = status
         for shared in list(self._upstreams.values()):
-            for client in list(shared.clients.values()):
-                client.end(*status)
             shared.close()
+            self.end_streams(list(shared.clients.values()), status)
+
+    def end_streams(self, clients: list[KeepAliveStream], status: Status) -> None:
+        self._time_share.run(map(methodcaller("end", *status), clients))
 
     def remove_upstream(self, shared: _SharedUpstream) -> None:
         if self._upstreams.get(shared.key) is shared:
@@ -510,6 +520,9 @@ class KeepAliveService:
         return shared
 
     def open(self, stream: ServerStream, head: Head) -> StreamHandler | None:
+        if self.stop_status is not None:
+            stream.end(*self.stop_status)
+            return None
         try:
             caller = self._callers.resolve(stream.peer, head)
         except ApiError as error:

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 from kvorum import errors
 from kvorum.base.protocol.methods import KEEP_ALIVE as PATH
+from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
 from kvorum.base.upstream.upstream import Upstream, encode_metadata
 from kvorum.base.wire.grpc import codec
 from kvorum.base.wire.grpc.calls import Fields
@@ -91,10 +92,13 @@ class Proxy:
         self.tenant: Any = None
         self.rejection: errors.Status | None = None
         self.calls: list[tuple[str, bytes, Any]] = []
+        self.work_time = self.clock.time
+        """The clock by which slices end. By default it stands still, so that none does."""
         self.service = KeepAliveService(
             cast(Upstream, self),
             cast(Callers, self),
             Pools(pool_on()),
+            TimeShare(TimeSlices(self.ready_callbacks.append, lambda: self.work_time())),
             now=self.clock.time,
             call_soon=self.ready_callbacks.append,
             call_later=self.clock.call_later,

@@ -22,6 +22,7 @@ from kvorum.proxy.settings.namespaces_file import Limits, TenantEntry
 from kvorum.proxy.tenants.prefix.tenant import PrefixTenant
 from tests.fakes import Responses
 from tests.proxy.lease.harness import Proxy, make_head, send_keep_alive
+from tests.proxy.watch.assembly import slow_clock
 
 
 @pytest.fixture
@@ -455,6 +456,43 @@ def test_shutdown_closes_all_streams(proxy: Proxy) -> None:
     proxy.service.stop(errors.STOPPED)
     assert stream.end_status == other.end_status == errors.STOPPED
     assert proxy.upstream.cancelled
+
+
+@pytest.mark.parametrize(
+    ("end_all", "status"),
+    [
+        (lambda proxy: proxy.service.stop(errors.NO_KEYSPACE), errors.NO_KEYSPACE),
+        (lambda proxy: proxy.upstream.end(*errors.NO_LEADER), errors.NO_LEADER),
+    ],
+    ids=["move", "leader loss"],
+)
+def test_many_streams_end_in_steps(proxy: Proxy, end_all, status) -> None:
+    streams = [proxy.open_client_stream(hasleader="true")[1] for _ in range(10)]
+    proxy.run_once()
+    proxy.work_time = slow_clock()
+    end_all(proxy)
+    ended = []
+    for _ in streams:
+        ended.append(sum(stream.end_status == status for stream in streams))
+        proxy.run_once()
+    assert ended == list(range(1, 11))
+    proxy.run_once()
+    assert (proxy.service.client_streams, proxy.service.waiting, proxy.clock.running) == (0, 0, [])
+
+
+def test_stopped_service_sends_no_renewal_while_its_streams_end(proxy: Proxy) -> None:
+    clients = [proxy.open_client_stream() for _ in range(10)]
+    send_keep_alive(clients[-2][0], 1)
+    proxy.work_time = slow_clock()
+    proxy.service.stop(errors.NO_KEYSPACE)
+    handler, stream = clients[-1]
+    assert stream.end_status is None
+    send_keep_alive(handler, 2)
+    assert stream.end_status == proxy.open_client_stream()[1].end_status == errors.NO_KEYSPACE
+    for _ in clients:
+        proxy.advance(1.0)
+    assert not proxy.upstreams
+    assert {stream.end_status for _, stream in clients} == {errors.NO_KEYSPACE}
 
 
 @pytest.mark.parametrize("is_writable", [True, False], ids=["sent", "blocked"])

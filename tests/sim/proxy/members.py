@@ -6,7 +6,6 @@ import os
 import tempfile
 from dataclasses import replace
 from functools import partial
-from math import inf
 
 from kvorum.base.wire.grpc.tenant_input import TenantInput
 from kvorum.node.front.listeners import Listeners
@@ -124,6 +123,4 @@ class _ServingFront(SimulatedFront):
 
     def share_input(self, time_slices) -> None:
         for server in self._servers:
-            server.tenant_input = TenantInput(
-                time_slices, lambda connection: None if connection.is_trusted else "", lambda _tenant: inf
-            )
+            server.tenant_input = TenantInput.at_member(time_slices)

@@ -201,9 +201,12 @@ class GrpcProtocol(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._server.remove(self)
-        if self._input_share is not None and self._server.tenant_input is not None:
-            self._server.tenant_input.leave(self._input_share)
+        tenants = self._server.tenant_input
+        if tenants is not None and self._input_share is not None:
+            tenants.leave(self._input_share)
             self.peer.session.input_share = None
+        elif tenants is not None:  # a proxy may have very many streams, of all its tenants
+            self.connection.time_share = tenants.separate_time()
         self.connection.on_connection_lost("connection lost" if exc is None else str(exc))
         self._server.flush()
 

@@ -5,6 +5,7 @@ alternate among them and count against the tenant's `TimeShare`.
 """
 
 from collections.abc import Callable, Hashable
+from math import inf
 from typing import Final, Protocol
 
 from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
@@ -52,7 +53,11 @@ class TenantInput:
         slices: TimeSlices,
         tenant_of: Callable[[Connection], Hashable | None],
         max_connections: Callable[[Hashable], float],
+        *,
+        has_relayed_tenants: bool = False,
     ) -> None:
+        """`has_relayed_tenants`: the server also has tenants whose calls come through proxies, without a share here."""
+        self._has_relayed_tenants = has_relayed_tenants
         self.tenant_of = tenant_of
         self._slices = slices
         self._max_connections = max_connections
@@ -60,8 +65,22 @@ class TenantInput:
 
     @property
     def has_tenants(self) -> bool:
-        """False while only the clients without a tenant, "", are connected. Without steps, they form larger batches."""
-        return len(self._shares) > ("" in self._shares)
+        """False while the server has only clients without a tenant, "". Without steps, they form larger batches."""
+        return self._has_relayed_tenants or len(self._shares) > ("" in self._shares)
+
+    @classmethod
+    def at_member(cls, slices: TimeSlices) -> TenantInput:
+        """Makes the clients that connect directly one tenant. Proxies bound their tenants themselves."""
+        return cls(
+            slices,
+            lambda connection: None if connection.is_trusted else "",
+            lambda _tenant: inf,
+            has_relayed_tenants=True,
+        )
+
+    def separate_time(self) -> TimeShare:
+        """Returns a share of the server's time that belongs to no tenant."""
+        return TimeShare(self._slices)
 
     def move(self, share: InputShare | None, tenant: Hashable | None) -> InputShare | None:
         """Moves a connection from its share, if any, to that of `tenant`. None: no tenant, or it is at its limit."""

@@ -167,6 +167,26 @@ def test_default_keyspace_is_sliced_only_while_a_tenant_is_connected():
     serve(check)
 
 
+def serve_as_member(server, state):
+    server.tenant_input = TenantInput.at_member(TimeSlices(state.soon.append, lambda: state.time))
+
+
+@pytest.mark.parametrize(("is_proxy", "is_sliced"), [(False, True), (True, False)])
+def test_member_with_keyspaces_slices_the_input_of_its_direct_clients(is_proxy, is_sliced):
+    def check(server, state):
+        serve_as_member(server, state)
+        peer = Peer(server, None)
+        peer.protocol._time = lambda: state.time
+        if is_proxy:
+            peer.protocol.connection.trust()
+        peer.send(*[b"x"] * 500)
+        assert (len(state.handled) < 100) == is_sliced
+        run_slices(state)
+        assert len(peer.replies) == 500
+
+    serve(check)
+
+
 def test_stream_messages_of_one_frame_are_delivered_in_steps():
     def check(server, state):
         peer, messages = Peer(server, "a"), [b"%d" % number for number in range(1000)]
@@ -294,6 +314,20 @@ def test_failed_connection_closes_without_sending_the_output_that_its_ending_str
         peer.protocol.data_received(frames.window_update(0, 2**31 - 1))
         assert peer.protocol.connection.streams, "some have yet to end"
         assert peer.write_eof.called or peer.close.called
+
+    serve(check)
+
+
+def test_streams_of_a_proxys_lost_connection_end_in_steps():
+    def check(server, state):
+        serve_as_member(server, state)
+        proxy = open_streams(server, state, None, 300)
+        proxy.protocol.connection.trust()
+        proxy.protocol.data_received(frames.settings({}))
+        assert proxy.protocol.connection.time_share is None
+        proxy.protocol.connection_lost(None)
+        assert max(run_slices(state)) == STEP_STREAMS
+        assert len(state.handled) == 300
 
     serve(check)
 
