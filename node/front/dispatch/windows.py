@@ -138,7 +138,7 @@ class KeyspaceWindows:
             self._calls.proposals.failed += flags is None and not call.is_closed
             call.fail(*error)
             return
-        check_wait = call.hooks and call.hooks.check_wait
+        check_wait = None if call.hooks is None else call.hooks.check_wait
         if check_wait is not None and (rejection := check_wait()) is not None:
             call.fail(*rejection)
             return

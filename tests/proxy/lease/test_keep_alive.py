@@ -473,8 +473,8 @@ def test_many_streams_end_in_steps(proxy: Proxy, end_all, status) -> None:
     end_all(proxy)
     ended = []
     for _ in streams:
-        ended.append(sum(stream.end_status == status for stream in streams))
         proxy.run_once()
+        ended.append(sum(stream.end_status == status for stream in streams))
     assert ended == list(range(1, 11))
     proxy.run_once()
     assert (proxy.service.client_streams, proxy.service.waiting, proxy.clock.running) == (0, 0, [])
