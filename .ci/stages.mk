@@ -3,8 +3,8 @@
 include Makefile
 
 # Each release raises both: CI then runs the next part of the full tier (tests/parts.py), with new seeds.
-PART ?= 1
-SEED ?= 45
+PART ?= 2
+SEED ?= 46
 
 PARTS = 9
 IN_PART = part(number=$(PART))

@@ -92,7 +92,7 @@ __all__ = [
     "Watch", "WatchReplies", "Written", "exists", "missing",
 ]  # fmt: skip
 
-__version__: Final = "0.42.0"
+__version__: Final = "0.43.0"
 
 API_VERSION: Final = "3.7.0"
 """The version of etcd's API that kvorum implements, as `/version`, `Status` and `--version` report it."""
