@@ -154,7 +154,7 @@ class UpstreamWatchStream(PieceReceiver):
         owner: WatchSession,
         open_stream: Callable[[UpstreamWatchStream], ClientStream],
         time_share: TimeShare,
-        prefix_share: TimeShare | None,
+        prefix_share: TimeShare | None = None,
     ) -> None:
         """A prefix tenant's stream handles its messages in `prefix_share`. A named keyspace's transport does that."""
         self._time_share = time_share
