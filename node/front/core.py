@@ -253,7 +253,7 @@ class Front:
         self.pool.tick()
         if self.calls.windows.has_tenants and self.member.time_share is None:
             self.member.time_share = TimeShare(self.shared.time_slices)
-            self._transport.share_input(self.shared.time_slices)
+            self._transport.share_input(self.shared.time_slices, self.scopes.has_tenants)
         self._publisher.advance()
         if self._start_step is not None:
             self._start_step.advance()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -113,10 +113,10 @@ class FrontProcess:
         self._features.clients.serving_since = self._front.runtime.now()
         self._child.lifeline.report_ready()
 
-    def share_input(self, time_slices: TimeSlices) -> None:
+    def share_input(self, time_slices: TimeSlices, has_tenants: Callable[[], bool]) -> None:
         """Shares the time for clients' input, once named keyspaces exist."""
         for server in self._servers:
-            server.tenant_input = TenantInput.at_member(time_slices)
+            server.tenant_input = TenantInput.at_member(time_slices, has_tenants)
 
     async def stop(self) -> None:
         """Stops accepting calls, closes long-lived streams, then drains the remaining calls."""

@@ -42,5 +42,5 @@ class Transport(Protocol):
     def flush(self) -> None:
         """Writes the pending responses."""
 
-    def share_input(self, time_slices: TimeSlices) -> None:
-        """Named keyspaces exist, so the clients of the default one get only their share of the time for parsing."""
+    def share_input(self, time_slices: TimeSlices, has_tenants: Callable[[], bool]) -> None:
+        """While the front serves tenants, its direct clients get only their share of the time for parsing."""

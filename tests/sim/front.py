@@ -227,7 +227,7 @@ class SimulatedFront:
     def flush(self) -> None:
         """Each client schedules the delivery of its own responses."""
 
-    def share_input(self, _time_slices: object) -> None:
+    def share_input(self, _time_slices: object, _has_tenants: object) -> None:
         """Requests arrive parsed."""
 
     # clients

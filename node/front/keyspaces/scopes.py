@@ -58,6 +58,7 @@ class Scopes:
         self.past_events = 0
         self.on_auth_enabled: Callable[[], None] = lambda: None
         """Called when authentication is enabled in the default keyspace."""
+        self._tenant_scopes = 0
         self._by_address: dict[Address, Scope] = {}
         self._by_keyspace: dict[int, list[Scope]] = {self.default.keyspace_id: [self.default]}
         self._paths: dict[Scope, list[str]] = {}
@@ -72,6 +73,10 @@ class Scopes:
     @property
     def named(self) -> list[Scope]:
         return list(self._by_address.values())
+
+    def has_tenants(self) -> bool:
+        """Returns whether a named keyspace has had clients at this front recently. Its operators do not count."""
+        return self._tenant_scopes > 0
 
     def open(self, address: Address, on_done: ScopeCallback) -> None:
         """Gives `on_done` the scope or an error, possibly synchronously."""
@@ -133,6 +138,7 @@ class Scopes:
         scope = Scope(self._shared, member, number, partial(self._send_to_watch, number, address[0].to_bytes(8)))
         scope.set_access(access)
         self._calls.windows.has_tenants = True
+        self._tenant_scopes += not scope.is_operator
         self.by_number[number] = self._by_address[address] = scope
         self._by_keyspace.setdefault(scope.keyspace_id, []).append(scope)
         self._paths[scope] = []
@@ -165,6 +171,7 @@ class Scopes:
         scope.member.calls.rejection = status  # for a lock that is between two steps
         scope.close_streams(status)
         scope.deliveries.close()
+        self._tenant_scopes -= not scope.is_operator
         self.past_events += scope.deliveries.events
         self._send_to_watch(scope.number, b"", b"")
         del self.by_number[scope.number], self._by_address[scope.keyspace_id, scope.epoch]

@@ -11,6 +11,7 @@ from kvorum.base.timers import CallLater, CallSoon
 from kvorum.base.wire.admission.accounts import CALLS, Charge
 from kvorum.base.wire.admission.pacer import LockPacer
 from kvorum.base.wire.admission.rejections import Reason, reject
+from kvorum.base.wire.admission.shedding import FIRST_WRITE_DELAY
 from kvorum.base.wire.call import ServerCall
 from kvorum.base.wire.grpc.server_calls import UnaryCall
 from kvorum.errors import Status
@@ -57,7 +58,8 @@ class LockAttempts:
 
     def _check_wait(self, timeout_s: float, queued_at: float) -> Status | None:
         """Returns the rejection of a first write that has waited too long for its attempt's timeout."""
-        return None if self._pacer.admits(timeout_s, queued_at) else reject(Reason.MISSED_DEADLINES)
+        is_admitted = self._pacer.admits(timeout_s, queued_at, FIRST_WRITE_DELAY)
+        return None if is_admitted else reject(Reason.MISSED_DEADLINES)
 
     def _run(self, call: ServerCall, begin: Callable[[], None], reservation: Charge | None) -> None:
         pacer = self._pacer

@@ -144,6 +144,8 @@ def test_default_keyspace_gets_a_time_share_once_it_has_a_neighbour(h):
     h.front.tick()
     assert h.front.member.time_share is not None
     h.transport.share_input.assert_called_once()
+    _, has_tenants = h.transport.share_input.call_args.args
+    assert has_tenants()
 
 
 def test_operator_who_visits_every_keyspace_leaves_few_scopes_and_drops_no_tenants(h, monkeypatch):

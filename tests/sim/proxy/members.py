@@ -121,6 +121,6 @@ class _ServingFront(SimulatedFront):
         for server in self._servers:
             server.flush()
 
-    def share_input(self, time_slices) -> None:
+    def share_input(self, time_slices, has_tenants) -> None:
         for server in self._servers:
-            server.tenant_input = TenantInput.at_member(time_slices)
+            server.tenant_input = TenantInput.at_member(time_slices, has_tenants)

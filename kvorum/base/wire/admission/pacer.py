@@ -13,7 +13,7 @@ from math import frexp, inf
 from typing import Final, NamedTuple
 
 from kvorum.base.timers import CallLater, CallSoon
-from kvorum.base.wire.admission.shedding import AttemptShedder
+from kvorum.base.wire.admission.shedding import FIRST_ATTEMPT_DELAY, AttemptShedder
 
 MIN_STARTS: Final = 64
 """This many may start in any iteration of the loop."""
@@ -135,10 +135,10 @@ class LockPacer:
         self._waiting.append(start)
         self._schedule()
 
-    def admits(self, timeout_s: float, queued_at: float) -> bool:
+    def admits(self, timeout_s: float, queued_at: float, first_delay: float = FIRST_ATTEMPT_DELAY) -> bool:
         """Whether an attempt may start now. This queue is the server's own backlog, so it is shed like its input."""
         now = self.now()
-        if self._shedders[frexp(timeout_s)[1]].admits(timeout_s, now - queued_at, now):
+        if self._shedders[frexp(timeout_s)[1]].admits(timeout_s, now - queued_at, now, first_delay):
             return True
         self._window.on_rejection(now)
         return False

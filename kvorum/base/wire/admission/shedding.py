@@ -39,6 +39,10 @@ FIRST_ATTEMPT_DELAY: Final = 1 / 2
 MAX_ATTEMPT_DELAY: Final = 1 / 8
 """The part of its timeout for which a lock attempt may have waited: at first, and during an overload."""
 
+FIRST_WRITE_DELAY: Final = 0.9
+"""That first part for an attempt's write in its keyspace's queue. A slow disk fills this queue too, and a burst there
+may still finish in time."""
+
 MIN_PAUSE: Final = 1 / 4
 """A server has paused if an attempt has waited for this part of its timeout, and no other has had its turn."""
 
@@ -109,12 +113,19 @@ class AttemptShedder:
     _pause_start: float = -inf
     _pause_end: float = -inf
 
-    def admits(self, timeout_s: float, delay_s: float, now: float) -> bool:
+    def admits(self, timeout_s: float, delay_s: float, now: float, first_delay: float = FIRST_ATTEMPT_DELAY) -> bool:
+        """`first_delay` is the part of its timeout for which an attempt may wait without a recent overload."""
         is_shedding = now < self._sheds_until
         has_returned = now - self._sheds_until < MEMORY * timeout_s
         paused_s = 0.0 if has_returned else self._measure_pause(timeout_s, now - delay_s, now)
         self._decided_at = now
-        if delay_s - paused_s < (MAX_ATTEMPT_DELAY if is_shedding else FIRST_ATTEMPT_DELAY) * (timeout_s - paused_s):
+        if is_shedding:
+            max_delay = MAX_ATTEMPT_DELAY
+        elif has_returned:
+            max_delay = FIRST_ATTEMPT_DELAY
+        else:
+            max_delay = first_delay
+        if delay_s - paused_s < max_delay * (timeout_s - paused_s):
             return True
         if not is_shedding:
             self._max_shedding = min(MAX_SHEDDING, 2 * self._max_shedding) if has_returned else FIRST_SHEDDING

@@ -113,7 +113,7 @@ class GrpcProtocol(asyncio.Protocol):
             share.time.charge(started)
         else:
             self._pauses[Pause.TENANT_TIME] = self._time()
-            share.time.call(partial(self._receive_step, share, data, 0))
+            share.time.call(partial(self._receive_steps, share, data, 0))
             if Pause.TENANT_TIME in self._pauses:  # the steps may all have run at once
                 self._transport.pause_reading()
 
@@ -131,17 +131,20 @@ class GrpcProtocol(asyncio.Protocol):
                 self.connection.reject(TOO_MANY_CONNECTIONS)
         return share
 
-    def _receive_step(self, share: InputShare, data: bytes, offset: int) -> None:
-        if self._transport.is_closing():
-            return
-        now = self._time()
-        self.connection.on_queued_input(now - self._pauses[Pause.TENANT_TIME], now)
-        end = offset + self.connection.missing_frame_bytes + STEP_BYTES
-        self._receive(data[offset:end])
-        if end < len(data):
-            share.time.call(partial(self._receive_step, share, data, end))  # behind the tenant's other connections
-        else:
-            self._end_pause(Pause.TENANT_TIME)
+    def _receive_steps(self, share: InputShare, data: bytes, offset: int) -> None:
+        """Processes a read from this offset for one turn, and queues the rest behind the tenant's other connections."""
+        for _ in share.turn():
+            if self._transport.is_closing():
+                return
+            now = self._time()
+            self.connection.on_queued_input(now - self._pauses[Pause.TENANT_TIME], now)
+            end = offset + self.connection.missing_frame_bytes + STEP_BYTES
+            self._receive(data[offset:end])
+            if end >= len(data):
+                self._end_pause(Pause.TENANT_TIME)
+                return
+            offset = end
+        share.time.call(partial(self._receive_steps, share, data, offset))
 
     def _lacks_memory(self) -> bool:
         return self.connection.input_budget.must_pause(self.connection.queued_bytes)

@@ -4,15 +4,19 @@ One socket read can hold thousands of requests. A tenant's connections are there
 alternate among them and count against the tenant's `TimeShare`.
 """
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from math import inf
 from typing import Final, Protocol
 
-from kvorum.base.tenancy.time_slices import TimeShare, TimeSlices
+from kvorum.base.tenancy.time_slices import SLICE_S, TimeShare, TimeSlices
 from kvorum.base.wire.peer import Peer
 
 STEP_BYTES: Final = 1024
 """The input of one step, beside the rest of an incomplete frame: about twenty small requests."""
+
+TURN_S: Final = SLICE_S / 2
+"""A connection takes further steps for this time, before the tenant's next one. The parts of a large request cost
+little, and would arrive too late if each waited for all of a thousand busy connections."""
 
 
 class Connection(Protocol):
@@ -39,6 +43,14 @@ class InputShare:
         """The time for continuing long output, behind which the tenant's requests and renewals must not wait."""
         self.connections = 0
 
+    def turn(self) -> Iterator[None]:
+        """Yields once for each step that a connection may take before it goes behind the tenant's others."""
+        now = self._tenants.now
+        until = now() + TURN_S
+        yield
+        while now() < until:
+            yield
+
     @property
     def limited_time(self) -> TimeShare | None:
         """The tenant's time, or None while the server has no tenants and nothing runs in steps."""
@@ -53,29 +65,29 @@ class TenantInput:
         slices: TimeSlices,
         tenant_of: Callable[[Connection], Hashable | None],
         max_connections: Callable[[Hashable], float],
-        *,
-        has_relayed_tenants: bool = False,
+        has_relayed_tenants: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`has_relayed_tenants`: the server also has tenants whose calls come through proxies, without a share here."""
+        """`has_relayed_tenants` returns whether the server is serving tenants through proxies, which have no share."""
         self._has_relayed_tenants = has_relayed_tenants
         self.tenant_of = tenant_of
         self._slices = slices
+        self.now = slices.now
         self._max_connections = max_connections
         self._shares: dict[Hashable, InputShare] = {}
 
     @property
     def has_tenants(self) -> bool:
         """False while the server has only clients without a tenant, "". Without steps, they form larger batches."""
-        return self._has_relayed_tenants or len(self._shares) > ("" in self._shares)
+        return len(self._shares) > ("" in self._shares) or self._has_relayed_tenants()
 
     @classmethod
-    def at_member(cls, slices: TimeSlices) -> TenantInput:
+    def at_member(cls, slices: TimeSlices, has_relayed_tenants: Callable[[], bool]) -> TenantInput:
         """Makes the clients that connect directly one tenant. Proxies bound their tenants themselves."""
         return cls(
             slices,
             lambda connection: None if connection.is_trusted else "",
             lambda _tenant: inf,
-            has_relayed_tenants=True,
+            has_relayed_tenants,
         )
 
     def separate_time(self) -> TimeShare:

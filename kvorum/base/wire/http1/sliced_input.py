@@ -89,30 +89,40 @@ class SlicedInput:
         if self._state is _State.BLOCKED and self._connection is not None and self._connection.takes_input:
             assert self._share is not None
             self._state = _State.SCHEDULED
-            self._share.time.defer(self._step)
+            self._share.time.defer(self._take_turn)
 
     def _schedule(self) -> None:
         assert self._share is not None
         self._state = _State.SCHEDULED
-        self._share.time.call(self._step)
+        self._share.time.call(self._take_turn)
 
-    def _step(self) -> None:
+    def _take_turn(self) -> None:
+        """Passes input on for one turn, and queues the rest behind the tenant's other connections."""
+        if self._share is None:  # it has been closed
+            return
+        for _ in self._share.turn():
+            if not self._step():
+                return
+        self._schedule()
+
+    def _step(self) -> bool:
+        """Passes one piece on. Returns whether a further step is needed."""
         connection = self._connection
         if connection is None or connection.transport.is_closing():
-            return
+            return False
         if not connection.takes_input:
             self._state = _State.BLOCKED
-            return
+            return False
         piece = bytes(self._held[:STEP_BYTES])
         del self._held[:STEP_BYTES]
         connection.receive(piece)
         if self._held:
-            self._schedule()  # behind the tenant's other connections
-            return
+            return True
         self._state = _State.EMPTY
         connection.resume_for_tenant()
         if self._is_followed_by_eof:
             self._deliver_eof()
+        return False
 
     def _deliver_eof(self) -> None:
         connection = self._connection

@@ -167,14 +167,29 @@ def test_default_keyspace_is_sliced_only_while_a_tenant_is_connected():
     serve(check)
 
 
-def serve_as_member(server, state):
-    server.tenant_input = TenantInput.at_member(TimeSlices(state.soon.append, lambda: state.time))
-
-
-@pytest.mark.parametrize(("is_proxy", "is_sliced"), [(False, True), (True, False)])
-def test_member_with_keyspaces_slices_the_input_of_its_direct_clients(is_proxy, is_sliced):
+def test_large_request_needs_one_turn_among_the_tenants_busy_connections():
     def check(server, state):
-        serve_as_member(server, state)
+        server.tenant_input._max_connections = lambda _tenant: 20
+        large, *busy = (Peer(server, "noisy") for _ in range(10))
+        for peer in busy:
+            peer.send(*[b"x"] * 500)
+        large.send(request := bytes(60_000))
+        run_slices(state)
+        assert state.handled.index(request) < 100 * len(busy)
+
+    serve(check)
+
+
+def serve_as_member(server, state, has_tenants=True):
+    server.tenant_input = TenantInput.at_member(TimeSlices(state.soon.append, lambda: state.time), lambda: has_tenants)
+
+
+@pytest.mark.parametrize(
+    ("has_tenants", "is_proxy", "is_sliced"), [(True, False, True), (True, True, False), (False, False, False)]
+)
+def test_member_slices_the_input_of_its_direct_clients_while_it_serves_tenants(has_tenants, is_proxy, is_sliced):
+    def check(server, state):
+        serve_as_member(server, state, has_tenants)
         peer = Peer(server, None)
         peer.protocol._time = lambda: state.time
         if is_proxy:

@@ -92,7 +92,7 @@ def small_window(monkeypatch):
 
 @pytest.mark.parametrize(
     ("timeout_s", "waits_s", "is_shed"),
-    [(1.0, [0.1, 0.1, 0.1, 0.1], False), (1.0, [0.2, 0.2, 0.2, 0.2], True), (None, [1, 1, 1, 1], False)],
+    [(1.0, [0.22] * WINDOW, False), (1.0, [0.24] * WINDOW, True), (None, [1.0] * WINDOW, False)],
 )
 def test_first_write_of_a_lock_attempt_is_shed_in_its_keyspaces_queue(timeout_s, waits_s, is_shed):
     front = Front()
