@@ -7,6 +7,7 @@ import stat
 from contextlib import closing
 from itertools import count
 from pathlib import PurePosixPath
+from unittest.mock import Mock
 
 import pytest
 
@@ -242,10 +243,14 @@ def test_hook_does_not_wait_for_a_daemon_that_it_has_started(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.live
-def test_hook_that_times_out_is_killed_with_its_children(tmp_path):
+def test_hook_that_times_out_is_killed_with_its_children(tmp_path, monkeypatch):
+    timeout = Mock(wraps=asyncio.timeout)
+    monkeypatch.setattr(asyncio, "timeout", timeout)
+
     async def time_out_once_started():
         running = asyncio.create_task(Hook(f"sleep 600 & echo $! > {tmp_path}/pid; wait", 1000).run())
         await asyncio.to_thread(wait_for, lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text())
+        await asyncio.to_thread(wait_for, lambda: timeout.called)  # the shell may write before its timeout has begun
         loop = asyncio.get_running_loop()
         real_time = loop.time
         loop.time = lambda: real_time() + 1000
