@@ -540,7 +540,7 @@ PROXY_SEEDS = 150
 PLANTED_FOR_PROXIES = [
     (leaves_compacted_upstream_watch_open, "no progress", 56),
     (relays_oversized_revision_as_new_watch, "a current watch was canceled|lacks its prev_kv", 29),
-    (does_not_retain_large_revision, "lacks its prev_kv", 624),
+    (does_not_retain_large_revision, "lacks its prev_kv", 641),
     (ignores_revocations_of_joined_cluster, "although the client is cut off", 13),
     (sends_calls_before_reading_revocations, "although the client is cut off", 1),
     (serves_released_name, GUEST, 1),
