@@ -93,7 +93,7 @@ class Proxy:
         self.rejection: errors.Status | None = None
         self.calls: list[tuple[str, bytes, Any]] = []
         self.work_time = self.clock.time
-        """The clock by which slices end. By default it stands still, so that none does."""
+        """The clock by which slices end. By default it does not advance during work, so that none does."""
         self.service = KeepAliveService(
             cast(Upstream, self),
             cast(Callers, self),
