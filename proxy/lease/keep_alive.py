@@ -501,6 +501,7 @@ class KeepAliveService:
             self.end_streams(list(shared.clients.values()), status)
 
     def end_streams(self, clients: list[KeepAliveStream], status: Status) -> None:
+        """Ends one stream in each step, because a fleet has thousands."""
         self._time_share.run(map(methodcaller("end", *status), clients))
 
     def remove_upstream(self, shared: _SharedUpstream) -> None:

@@ -48,6 +48,7 @@ REFILL_S: Final = 0.01
 """The time for refilling writable sockets in each loop iteration. Each takes up to a millisecond."""
 
 MAX_REFILLS: Final = 64
+"""The writable sockets that one poll fetches."""
 
 _PIECES_PER_SEND: Final = 256  # below IOV_MAX
 
@@ -84,6 +85,7 @@ class Transports:
             self._catch_up()
 
     def _on_writable(self) -> None:
+        """Refills the next writable sockets, for one iteration's time."""
         started_at = monotonic()
         self.output_poller.dispatch(MAX_REFILLS, until=started_at + REFILL_S)
         if (refilling_s := monotonic() - started_at) > MIN_STEP_S:
